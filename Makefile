@@ -4,7 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
-.PHONY: help setup quickstart demo test test-all lint format docs site bench soak clean
+.PHONY: help setup quickstart demo test test-all test-bf16 lint format docs site bench soak clean
 
 help: ## Show what can be made
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -31,6 +31,9 @@ test: $(STAMP) ## Run the tests that notice most bugs, quickly
 
 test-all: test ## Run these, and those that take longer
 	$(TEST) -m "long and not slow"
+
+test-bf16: $(STAMP) ## Run the precision-sensitive tests with `precision=auto` meaning bf16, on any processor
+	PREFTUNE_PRECISION=bf16 $(TEST) -m "precision_sensitive and not slow"
 
 lint: $(STAMP) ## Style, types
 	$(BIN)/ruff check .

@@ -21,6 +21,10 @@ from hypothesis import HealthCheck, settings
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ.setdefault("HF_HUB_OFFLINE", "1")  # no test depends on the network
+# No test depends on the hardware: `auto` means fp32 on the CPU, also in subprocesses. `PREFTUNE_PRECISION=bf16 make test` tests bf16.
+os.environ["PREFTUNE_DEVICE"] = "cpu"
+if os.environ.get("PREFTUNE_PRECISION") != "bf16":
+    os.environ["PREFTUNE_PRECISION"] = "fp32"
 
 # No test fails because a machine is slow, or by chance. `make soak` tries new examples each time, and more of them.
 _ANY_SPEED: dict[str, Any] = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
@@ -42,6 +46,12 @@ def own_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PREFTUNE_CACHE", str(tmp_path_factory.mktemp("cache")))
         yield
+
+
+@pytest.fixture
+def auto_means_fp32(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that compare greedy tokens across batch shapes: in bf16 two logits can tie, and kernels break ties differently."""
+    monkeypatch.setenv("PREFTUNE_PRECISION", "fp32")
 
 
 @pytest.fixture(scope="session")

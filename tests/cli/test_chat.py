@@ -20,6 +20,8 @@ from preftune.text import whole_letters
 from tests import tiny
 from tests.models.test_families import generate, save
 
+pytestmark = pytest.mark.precision_sensitive
+
 
 def test_each_line_is_answered_and_an_empty_line_forgets(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -17,6 +17,8 @@ from tests import tiny
 from tests.training import processes
 from tests.waiting import wait
 
+pytestmark = pytest.mark.precision_sensitive
+
 COUNT = 5
 
 

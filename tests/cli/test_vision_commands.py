@@ -19,9 +19,12 @@ from preftune.feedback.app.serve import create_api
 from preftune.feedback.app.speakers import LocalModel
 from preftune.models.load import load_tokenizer, locate
 from preftune.models.open import open_policy
+from preftune.runs.device import CPU, compute_dtype
 from preftune.sampling.sampling import Sampling
 from preftune.sampling.talk import answer
 from tests import tiny_images
+
+pytestmark = pytest.mark.precision_sensitive
 
 ASK = "What is it?"
 
@@ -35,11 +38,11 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def said(folder: Path) -> dict[str, str]:
     """What the model says of each picture."""
     source = locate(str(folder / "model"))
-    policy, tokenizer = open_policy(source), load_tokenizer(source)
+    policy, tokenizer = open_policy(source, compute=compute_dtype("auto", CPU)), load_tokenizer(source)
     asked = lambda colour: [Message("user", f"<image>{ASK}", {"images": [str(folder / f"{colour}.png")]})]
     said = {colour: answer(policy, tokenizer, asked(colour), Sampling(8, 0), 0, lambda piece: None).text for colour in ("red", "blue")}
     assert said["red"] != said["blue"]
@@ -70,6 +73,7 @@ def test_serve(folder: Path, said: dict[str, str]) -> None:
     assert "it is no image" in ask(address(b"text"))["error"]["message"]
 
 
+@pytest.mark.usefixtures("auto_means_fp32")
 def test_sample_and_compare(folder: Path, said: dict[str, str]) -> None:
     rows = [{"prompt": ASK, "images": [f"{colour}.png"]} for colour in said]
     (folder / "asked.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))

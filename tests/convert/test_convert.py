@@ -604,3 +604,9 @@ trl sft --model_name_or_path acme/small --dataset_name acme/talks --output_dir o
     made = converted(tmp_path, "a.sh", script)
     assert loaded(made, tmp_path)["epochs"] == 2
     assert ["learning_rate"] in made.left.values()
+
+
+def test_a_value_that_the_source_states_is_written_even_if_it_is_our_default(tmp_path: Path) -> None:
+    source = tmp_path / "old.yaml"
+    source.write_text(LLAMAFACTORY.replace("lora_rank: 4", "lora_rank: 16"))
+    assert "  rank: 16" in convert(str(source)).yaml

@@ -7,13 +7,16 @@ from pathlib import Path
 
 import pytest
 import torch
-from transformers import AutoModelForSequenceClassification, AutoTokenizer, BertConfig, BertForSequenceClassification
+from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer, BertConfig, BertForSequenceClassification
 
 import preftune
 from preftune.errors import UserError
 from preftune.models import load
+from preftune.runs.device import CPU, compute_dtype
 from preftune.training.online.prepare import find_critic
 from tests import tiny
+
+pytestmark = pytest.mark.precision_sensitive
 
 ROWS = [{"prompt": "The film was", "responses": [" good", " bad, and far too long"]}]
 
@@ -35,10 +38,11 @@ def test_a_score_is_the_log_odds_that_transformers_gives(labels: list[str], kind
     model = classifier(tmp_path / "judge", labels, problem_type=kind)
     scored = preftune.score(ROWS, judge={"use": model, "label": "Positive"}).examples[0]
     tokenizer, peer = AutoTokenizer.from_pretrained(model), AutoModelForSequenceClassification.from_pretrained(model).eval()
+    tolerance = {torch.float32: 1e-4, torch.bfloat16: 0.15}[compute_dtype("auto", CPU)]  # the peer computes in fp32
     for text, response in zip(ROWS[0]["responses"], scored.responses, strict=True):
         logits = peer(**tokenizer("The film was" + text, return_tensors="pt")).logits[0]
         chance = (logits.sigmoid() if kind.startswith("multi") else logits.softmax(-1))[-1].item()
-        assert response.score == pytest.approx(math.log(chance / (1 - chance)), abs=1e-4)
+        assert response.score == pytest.approx(math.log(chance / (1 - chance)), abs=tolerance)
 
 
 def test_without_a_label_the_message_names_them_and_the_way_on(tmp_path: Path) -> None:
@@ -59,3 +63,22 @@ def test_a_critic_starts_from_the_policy_where_the_judge_is_an_encoder(tmp_path:
     config = find("ppo").config(model=policy.path, data="x.txt", output=str(tmp_path / "o"), judge=judge)
     critic, notices = find_critic(config, policy, load.load_tokenizer(policy))  # type: ignore[arg-type]
     assert critic == policy and "reads texts in both directions" in notices[0]
+
+
+@pytest.mark.parametrize("kind", ["bert", "roberta", "electra", "distilbert"])
+def test_encoder_scores_are_not_rounded_to_bf16(kind: str, tmp_path: Path) -> None:
+    """Around 8, bf16 has steps of 1/16, so all of these scores would tie."""
+    tokenizer = tiny.tokenizer(template=None)
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2, "initializer_range": 0.1}
+    config = AutoConfig.for_model(kind, vocab_size=len(tokenizer), num_labels=1, pad_token_id=tokenizer.pad_token_id, **sizes)
+    model = AutoModelForSequenceClassification.from_config(config)
+    torch.nn.init.constant_(load.score_head(model)[1].bias, 8.0)
+    model.save_pretrained(tmp_path)
+    tokenizer.save_pretrained(tmp_path)
+    rows = [{"prompt": "Count.", "responses": [f"one, two, {n}" + "!" * n for n in range(8)]}]
+
+    def score(precision: str) -> list[float]:
+        return [response.score for response in preftune.score(rows, judge=str(tmp_path), precision=precision).examples[0].responses]
+
+    assert len(set(score("bf16"))) == 8
+    assert score("bf16") == pytest.approx(score("fp32"), abs=5e-3)

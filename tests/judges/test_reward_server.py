@@ -18,6 +18,7 @@ from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
 from preftune.feedback.app.serve import create_api
 from preftune.judges import reward_server
+from preftune.judges.reward_server import RewardServer
 from tests.servers import nobody, running, serving
 
 RECORDS = [
@@ -92,7 +93,7 @@ def test_many_texts_go_in_several_requests_and_come_back_in_their_places() -> No
         ("", {"src": ["Hi", "Hi"], "tgt": ["Hello", "Hello"], "response": ["Hello", ""]}, {"error_code": 0, "score": [0.5, -2.0]}),
         (
             "predict",
-            {"inputs": [["HiHello"], ["Hi"]], "raw_scores": True, "truncate": True},
+            {"inputs": [["HiHello"], ["Hi"]], "raw_scores": True, "truncate": True, "truncation_direction": "Left"},
             [[{"label": "good", "score": 0.5}], [{"label": "good", "score": -2}]],
         ),
         ("v1/classify", {"input": ["HiHello", "Hi"]}, {"data": [{"index": 1, "probs": [-2.0]}, {"index": 0, "probs": [0.5]}]}),
@@ -141,3 +142,14 @@ def test_a_server_that_is_away_is_named() -> None:
 def test_an_address_with_a_model_is_a_chat_model() -> None:
     endpoint = load_reward("http://127.0.0.1:1/v1#m,KEY").config.endpoint
     assert (endpoint.url, endpoint.model, endpoint.key_from) == ("http://127.0.0.1:1/v1", "m", "KEY")
+
+
+def test_vllm_adds_no_special_tokens_to_text_that_a_chat_template_rendered(reward_model: Path) -> None:
+    with running(Rewards()) as server:
+        server.answer = lambda _: {"data": [{"index": n, "probs": [0.5]} for n in range(2)]}
+        url = server.url.replace("get_reward", "classify")
+        RewardServer(url, template=str(reward_model))(RECORDS[:1])
+        RewardServer(url)(RECORDS[:1])
+        with_template, plain = server.asked
+    assert with_template["add_special_tokens"] is False
+    assert "add_special_tokens" not in plain

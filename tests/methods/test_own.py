@@ -24,6 +24,8 @@ from tests.methods import exponential
 from tests.training import runs
 from tests.training.processes import run_world
 
+pytestmark = pytest.mark.precision_sensitive
+
 ROOT = Path(__file__).parents[2]
 SMALL = ["precision=fp32", "device=cpu", "threads=1", "max_steps=2", "prompts_per_step=2", "max_length=250", "show_responses=0", "lr=1e-3"]
 
@@ -246,6 +248,7 @@ def test_advantages_of_one_s_own_take_the_place_of_the_method_s(place: Path) -> 
     assert preftune.Run("run").config["method"]["power"] == 2
 
 
+@pytest.mark.usefixtures("auto_means_fp32")
 def test_a_function_changes_the_logits_and_the_log_probabilities_stay_the_model_s(place: Path) -> None:
     with (place / "my.py").open("a") as file:
         file.write("\n\ndef warmer(logits, responses, by=1.0): return logits / by\n")

@@ -18,6 +18,7 @@ from tests.second_device import DEVICE, second_device
 @pytest.fixture
 def a_mac(monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine whose one GPU is Apple's, which gives right numbers."""
+    monkeypatch.delenv("PREFTUNE_DEVICE")
     for kind in device.GPUS:
         monkeypatch.setattr(torch.get_device_module(kind), "is_available", lambda kind=kind: kind == "mps")
     monkeypatch.setattr(device, "computes_right", lambda place: True)
@@ -76,9 +77,30 @@ def test_an_integrated_gpu_that_does_not_tell_its_free_memory_has_what_is_not_al
 
 
 def test_a_gpu_without_bf16_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PREFTUNE_PRECISION")
     gpu = torch.device("cuda", 0)
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda place: "Tesla T4")
     for capability, precision, named in (((7, 5), "auto", True), ((7, 5), "fp32", False), ((8, 0), "auto", False)):
         monkeypatch.setattr(torch.cuda, "get_device_capability", lambda place, of=capability: of)
         assert ["Tesla T4" in line for line in device.about_products(precision, gpu)] == [True] * named
     assert device.about_products("auto", torch.device("cpu")) == []
+
+
+@pytest.mark.parametrize("native", [torch.float32, torch.bfloat16])
+def test_the_environment_overrides_the_hardware_but_not_an_explicit_precision(native: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(device, "detect_dtype", lambda place: native)
+    for value, expected in (("fp32", torch.float32), ("bf16", torch.bfloat16), ("auto", native), ("", native)):
+        monkeypatch.setenv("PREFTUNE_PRECISION", value)
+        assert device.compute_dtype("auto", device.CPU) == expected
+        assert device.compute_dtype("fp32", device.CPU) == torch.float32
+        assert device.compute_dtype("bf16", device.CPU) == torch.bfloat16
+    monkeypatch.setenv("PREFTUNE_PRECISION", "fp16")
+    with pytest.raises(UserError, match="PREFTUNE_PRECISION: unknown precision 'fp16'"):
+        device.compute_dtype("auto", device.CPU)
+
+
+def test_the_test_suite_never_asks_the_hardware_what_auto_means(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(device, "detect_dtype", lambda place: pytest.fail("the hardware was asked"))
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    assert find_device() == device.CPU
+    assert device.compute_dtype("auto", device.CPU) in (torch.float32, torch.bfloat16)

@@ -5,16 +5,20 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from huggingface_hub.errors import EntryNotFoundError
 
 from preftune.data.formats.files import load_split
 from preftune.errors import UserError
+from preftune.runs import hub
 from preftune.runs.hub import _Files
+from tests import tiny
 from tests.servers import nobody, running
 
 
@@ -43,9 +47,13 @@ def test_push_and_data_of_the_hub_say_the_way_on(tmp_path: Path) -> None:
         *(["data", "show", name] for name in ("me/gated", "me/gone")),
     ]
     code = f"from preftune.cli.main import run\nfor words in {commands!r}: run(words)\nimport sys\n"
-    with running(ThreadingHTTPServer(("127.0.0.1", 0), Hub)) as hub, nobody() as port:
+    with running(ThreadingHTTPServer(("127.0.0.1", 0), Hub)) as server, nobody() as port:
         away = f"import huggingface_hub.constants as c; c.ENDPOINT = 'http://127.0.0.1:{port}'\nrun({commands[0]!r})"
-        own = {"HF_ENDPOINT": f"http://127.0.0.1:{hub.server_port}", "HF_HOME": str(tmp_path / "hub"), "HF_TOKEN": "hf_secretsecretsecret"}
+        own = {
+            "HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}",
+            "HF_HOME": str(tmp_path / "hub"),
+            "HF_TOKEN": "hf_secretsecretsecret",
+        }
         environment = {**os.environ, **own, "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_TELEMETRY": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
         shown = subprocess.run([sys.executable, "-c", code + away], capture_output=True, text=True, env=environment).stderr
     push_gated, push_gone, data_gated, data_gone, push_away = [line for line in shown.splitlines() if line.startswith("preftune: ")]
@@ -85,3 +93,50 @@ def test_where_the_list_is_of_another_commit_than_the_files_those_count(monkeypa
     newest, older = _Files("a/b", None, "served"), _Files("a/b", None, "older")
     assert (newest.revision, newest.commit, newest.names) == (None, "served", {"config.json"})
     assert (older.revision, older.names) == ("older", None)
+
+
+class BranchedHub:
+    """Stands in for the Hub: one tiny model whose branches point to commits with different weights."""
+
+    def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.root = root
+        self.branches = {"main": "old", "next": "new"}
+        for seed, commit in enumerate(("old", "new")):
+            tiny.save(root / commit, seed=seed)
+        monkeypatch.setattr(hub, "require_model", lambda name: None)
+        monkeypatch.setattr(hub, "_commits", {})
+        monkeypatch.setattr("huggingface_hub.HfApi.model_info", self.model_info)
+        monkeypatch.setattr("huggingface_hub.hf_hub_download", self.download)
+        monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", lambda *_, **__: None)
+        monkeypatch.setattr("huggingface_hub.get_hf_file_metadata", lambda _: SimpleNamespace(commit_hash=self.branches["main"]))
+
+    def folder(self, revision: str | None) -> Path:
+        return self.root / self.branches.get(revision or "main", revision)
+
+    def model_info(self, repository: str, revision: str | None) -> SimpleNamespace:
+        folder = self.folder(revision)
+        return SimpleNamespace(sha=folder.name, siblings=[SimpleNamespace(rfilename=file.name) for file in folder.iterdir()])
+
+    def download(self, repository: str, name: str, revision: str | None) -> str:
+        file = self.folder(revision) / name
+        if not file.exists():
+            raise EntryNotFoundError(name)
+        return str(file)
+
+
+@pytest.fixture
+def branched_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BranchedHub]:
+    yield BranchedHub(tmp_path / "hub", monkeypatch)
+    hub.model_folder.cache_clear()
+
+
+def test_a_revision_selects_the_files_of_that_branch(branched_hub: BranchedHub) -> None:
+    assert hub.model_folder("acme/chat", weights=True).name == "old"
+    assert hub.model_folder("acme/chat@next", weights=True).name == "new"
+
+
+def test_a_resumed_run_keeps_its_commit_after_the_branch_has_moved(branched_hub: BranchedHub) -> None:
+    branched_hub.branches["main"] = "new"
+    hub.go_on_with("acme/chat", "old")
+    assert hub.model_folder("acme/chat", weights=True).name == "old"
+    assert hub.commit_of("acme/chat") == "old"

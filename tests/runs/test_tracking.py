@@ -72,13 +72,14 @@ def test_trackio_reads_what_was_written(run: Path, tmp_path: Path) -> None:
     assert [row["step"] for row in rows if "train/rewards/margins" in row] == list(range(1, 31))
 
 
-def test_swanlab_keeps_a_run_offline_until_it_is_sent(run: Path) -> None:
+@pytest.mark.parametrize("variables", [{"SWANLAB_PROJECT": "mine"}, pytest.param({"SWANLAB_MODE": "offline"}, marks=pytest.mark.long)])
+def test_swanlab_without_a_key_keeps_a_run_offline_until_it_is_sent(run: Path, variables: dict[str, str]) -> None:
     code = (
         "import threading; from pathlib import Path; from preftune.runs.tracking import trackers\n"
         f"ended = threading.Event(); ended.set(); trackers.follow(Path({str(run)!r}), 'swanlab', ended)"
     )
-    environment = {"SWANLAB_MODE": "offline", "PATH": "", "HOME": str(run), "PYTHONPATH": ":".join(sys.path)}
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=environment)
+    environment = {**variables, "PATH": "", "HOME": str(run), "PYTHONPATH": ":".join(sys.path)}
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=environment, cwd=run)
     assert done.returncode == 0, done.stderr
     memory, [written] = trackers.read_memory(run, "swanlab"), (run / "swanlog").glob("run-*/*.swanlab")
     assert memory is not None and memory.train == 30 and memory.place == f"swanlab sync {written.parent}"

@@ -32,6 +32,7 @@ HEADS = {
     "qwen3": {"num_key_value_heads": 1},
     "gemma2": {},
     "gemma3_text": {"num_attention_heads": 8, "num_key_value_heads": 2},  # four processes: each key-value head twice
+    "gpt_oss": {"num_local_experts": 2, "num_experts_per_tok": 2, "sliding_window": 6},  # an attention sink for each head
 }
 
 

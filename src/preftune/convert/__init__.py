@@ -175,12 +175,13 @@ def _make_valid(draft: Draft) -> tuple[str, ...]:
 
 
 def _write(draft: Draft) -> str:
-    """The config as YAML. In a section, what is its default already is left out."""
+    """The config as YAML. A default value in a section is left out, unless the source states it."""
     order = [*_FIRST, *draft.rows]
     tree: dict[str, Any] = {"lora": {}} if "lora.rank" in draft.values else {}
     for key in sorted(draft.values, key=order.index):
         section, _, inner = key.rpartition(".")
-        if not section or as_yaml(draft.values[key]) != draft.rows[key].default:
+        is_default = as_yaml(draft.values[key]) == draft.rows[key].default
+        if not section or not is_default or draft.written(key):
             place = tree
             for name in filter(None, section.split(".")):
                 place = place.setdefault(name, {})

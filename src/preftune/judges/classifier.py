@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
@@ -142,6 +144,7 @@ class Encoder:
         self.model, self.label = load.load_classifier(source, label=label).to(device), label
         if self.model._can_set_attn_implementation():
             self.model.set_attn_implementation("sdpa" if self.model._supports_sdpa else "eager")
+        _keep_head_in_fp32(self.model)
         self.scoring = scoring_of(self.model.config, self.model.config.num_labels, source.name)
         self.tokenizer, self.fingerprint = load.read_tokenizer(source), load.fingerprint(source)
         self.compute, self.budget = compute, tokens_per_microbatch
@@ -200,6 +203,21 @@ class Encoder:
         combined = self.scoring.combine(logits if self.scoring.heads > 1 else logits[:, 0])
         scores: list[float] = self.scoring.final(combined).tolist()
         return scores
+
+
+def _keep_head_in_fp32(classifier: Any) -> None:
+    """Exclude the pooler and the classification head from autocast. bf16 has 8 significant bits, so close scores would tie."""
+    encoder = classifier.base_model
+    layers = [child for child in classifier.children() if child is not encoder]
+    if isinstance(getattr(encoder, "pooler", None), nn.Module):
+        layers.append(encoder.pooler)
+    for layer in layers:
+        layer.forward = partial(_call_in_fp32, layer.forward)
+
+
+def _call_in_fp32(forward: Callable[..., Any], states: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+    with torch.autocast(states.device.type, enabled=False):
+        return forward(states.float(), *args, **kwargs)
 
 
 def _positions(model: nn.Module) -> float:

@@ -72,9 +72,13 @@ class RewardServer:
         }  # fmt: skip
         match urlsplit(self.url).path.rstrip("/").rpartition("/")[2]:
             case "predict":
-                question = {"inputs": [[query] for query in queries], "raw_scores": True, "truncate": True}
+                # The default cuts on the right: after a long prompt, all responses would be lost and get one score.
+                inputs = [[query] for query in queries]
+                question = {"inputs": inputs, "raw_scores": True, "truncate": True, "truncation_direction": "Left"}
             case "classify":
                 question = {"input": queries, "use_activation": False}
+                if self._tokenizer is not None:  # the template has written the special tokens; vLLM would add a second BOS
+                    question["add_special_tokens"] = False
         status, answer = self._answer(question)
         rewards = _rewards_in(answer)
         if status != 200 or not isinstance(rewards, list):

@@ -20,6 +20,9 @@ GPUS = ("cuda", "xpu", "mps")
 CPU = torch.device("cpu")
 VARIABLE = "PREFTUNE_DEVICE"
 """The environment variable that says what `auto` means."""
+PRECISION_VARIABLE = "PREFTUNE_PRECISION"
+"""The environment variable that sets what `precision=auto` means, instead of the hardware."""
+DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
 
 
 def find_device(wanted: str = "auto") -> torch.device:
@@ -78,9 +81,21 @@ def exact_device(device: torch.device) -> torch.device:
 
 
 def compute_dtype(precision: str, device: torch.device) -> torch.dtype:
-    """`precision` is fp32, bf16 or auto; auto takes bf16 where the hardware multiplies it (AMX, AVX512-BF16, Ampere and later, Intel)."""
-    if precision != "auto":
-        return {"fp32": torch.float32, "bf16": torch.bfloat16}[precision]
+    """Return the dtype of matrix products for `precision`: fp32, bf16 or auto.
+
+    auto follows `PREFTUNE_PRECISION` if it is set, and the hardware otherwise. Raises UserError for an unknown value of the variable.
+    """
+    if precision == "auto":
+        precision = os.environ.get(PRECISION_VARIABLE) or "auto"
+    if precision == "auto":
+        return detect_dtype(device)
+    if precision not in DTYPES:
+        raise UserError(t("unknown precision {precision!r}", precision), where=PRECISION_VARIABLE, fix="Choose from auto, fp32, bf16.")
+    return DTYPES[precision]
+
+
+def detect_dtype(device: torch.device) -> torch.dtype:
+    """Return bf16 if the hardware supports it natively (AMX, AVX512-BF16, Ampere and later, Intel GPUs), otherwise fp32."""
     if device.type == "cuda":
         return torch.bfloat16 if torch.cuda.get_device_capability(device) >= (8, 0) else torch.float32
     if device.type == "xpu":
@@ -95,6 +110,8 @@ def compute_dtype(precision: str, device: torch.device) -> torch.dtype:
 def about_products(precision: str, device: torch.device) -> list[str]:
     """A line about an older GPU, where `auto` means fp32."""
     if precision != "auto" or device.type != "cuda" or compute_dtype(precision, device) != torch.float32:
+        return []
+    if detect_dtype(device) != torch.float32:  # the environment asked for fp32
         return []
     name = torch.cuda.get_device_name(device)
     return [t("This GPU ({name}) has no bf16, so it computes in fp32: the same results, several times slower.", name)]

@@ -22,6 +22,8 @@ from preftune.data.formats.turns import images_in
 from tests import tiny, tiny_images
 from tests.test_house import ROOT, heavy_after
 
+pytestmark = pytest.mark.precision_sensitive
+
 ROWS = [{"prompt": f"Say {n}", "chosen": f"yes {n}", "rejected": "no"} for n in range(9)]
 SETTINGS: dict[str, Any] = {"max_length": 96, "tokens_per_microbatch": 256, "prompts_per_step": 4, "precision": "fp32", "threads": 1}
 

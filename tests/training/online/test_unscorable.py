@@ -312,3 +312,14 @@ def test_a_run_whose_scores_never_differ_says_that_no_weight_changed(
     said = capfd.readouterr().err
     assert "so none was better" not in said and row["grad_norm"] > 0 and 0 < row["equal_scores"] < 1
     assert f"{row['equal_scores']:.0%} of the prompts with the same score for all responses" in said
+
+
+def test_a_rollout_in_which_every_response_is_masked_is_reported(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    place = small.place(tmp_path, ends=-20.0)  # a model that never ends its turn
+    (tmp_path / "length.py").write_text("def rule(example, response):\n    return float(sum(map(ord, response.text)))\n")
+    settings = (f"judge={tmp_path}/length.py:rule", "rollout.max_new_tokens=1", "max_steps=1")
+    (row,) = small.trained(place, tmp_path / "masked", "grpo", *settings, "method.missing_eos=mask")
+    assert (row["finished"], row["grad_norm"]) == (0, 0)
+    assert "Raise rollout.max_new_tokens" in capfd.readouterr().err
+    small.trained(place, tmp_path / "kept", "grpo", *settings, "method.missing_eos=keep")
+    assert "Raise rollout.max_new_tokens" not in capfd.readouterr().err

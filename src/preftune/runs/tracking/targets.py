@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Protocol
@@ -148,6 +149,8 @@ class SwanLab:
     """SwanLab; without an API key the run is written to `swanlog/` of the run's folder, for `swanlab sync`."""
 
     def __init__(self, run: TrackedRun) -> None:
+        # SwanLab would parse this variable as its whole `project` section, and fail. Trackers have a process of their own.
+        project = os.environ.pop("SWANLAB_PROJECT", "preftune")
         import swanlab
 
         settings = swanlab.Settings(
@@ -155,14 +158,15 @@ class SwanLab:
             terminal={"proxy_type": "none"},
             interactive=False,
         )
-        begin = lambda **mode: swanlab.init(
-            project=run.project or os.environ.get("SWANLAB_PROJECT", "preftune"), name=run.name, config=dict(run.config),
-            log_dir=os.environ.get("SWANLAB_LOG_DIR", str(run.output / "swanlog")), settings=settings, **mode,
-        )  # fmt: skip
+        log_dir = os.environ.get("SWANLAB_LOG_DIR", str(run.output / "swanlog"))
+        init = partial(
+            swanlab.init, project=run.project or project, name=run.name, config=dict(run.config), log_dir=log_dir, settings=settings
+        )
+        lacks_key = settings.mode == "online" and settings.api_key is None
         try:
-            self._run = begin(mode="offline") if os.environ.get("SWANLAB_MODE") == "offline" else begin(id=run.id, resume="allow")
+            self._run = init(mode="offline") if lacks_key or settings.mode == "offline" else init(id=run.id, resume="allow")
         except swanlab.exceptions.AuthenticationError:
-            self._run = begin(mode="offline")
+            self._run = init(mode="offline")
         self.place = self._run.url if self._run.mode == "online" else f"swanlab sync {self._run.dir}"
 
     def log(self, step: int, values: Mapping[str, float]) -> None:

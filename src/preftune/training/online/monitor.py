@@ -69,6 +69,16 @@ def weak_penalty(settings: OnlineSettings, metrics: Mapping[str, float]) -> str:
     return t(text, penalty=settings.missing_eos_penalty, spread=spread)
 
 
+def warn_if_all_masked(settings: OnlineSettings, metrics: Mapping[str, float]) -> str:
+    """Return a warning if every response of a rollout was truncated and masked out of the loss, otherwise an empty string."""
+    if settings.missing_eos != "mask" or metrics.get("finished", 1.0) > 0:
+        return ""
+    return t(
+        "All responses were cut off, and method.missing_eos=mask leaves them out of the loss: this rollout teaches nothing. "
+        "Raise rollout.max_new_tokens, or set method.missing_eos=keep."
+    )
+
+
 def scores_of(scores: np.ndarray, name: str = "score") -> Metrics:
     """Mean, standard deviation and range of [G, N] scores, and the share of prompts whose responses all have the same score.
 

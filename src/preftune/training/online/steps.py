@@ -229,6 +229,8 @@ class OnlineSteps:
             self._print_rollout(step.metrics)
             if phase.rollout == 1 and (warning := monitor.weak_penalty(self.config.method, step.metrics)):
                 self.job.console.print(warning, style="yellow", soft_wrap=True, markup=False)
+            if warning := monitor.warn_if_all_masked(self.config.method, step.metrics):
+                self.job.console.print(warning, style="yellow", soft_wrap=True, markup=False)
         phase.made += 1
         moved_too_far = bound is not None and step.metrics.get("step_kl", 0.0) > bound
         if not moved_too_far and phase.made < steps:
