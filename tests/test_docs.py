@@ -120,7 +120,7 @@ def beside_recipes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> set[str]:
     shutil.copytree(ROOT / "recipes", tmp_path / "recipes")
     shutil.copy(ROOT / "recipes" / "dpo.yaml", tmp_path / "dpo.yaml")
     for copy in ("my.py", "exponential.py"):
-        shutil.copy(ROOT / "tests" / "methods" / "exponential.py", tmp_path / copy)
+        shutil.copy(ROOT / "examples" / "exponential.py", tmp_path / copy)
     monkeypatch.chdir(tmp_path)
     return set(re.findall(r"^([a-z-]+):", page("Makefile"), re.MULTILINE))
 

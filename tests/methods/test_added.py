@@ -14,7 +14,7 @@ from preftune import methods
 from preftune.errors import UserError
 from preftune.methods.advantages import RolloutTensors
 from tests import tiny
-from tests.methods import exponential, median
+from examples import exponential, median
 from tests.training.online import small
 
 SHARED: dict[str, Any] = {"precision": "fp32", "device": "cpu", "threads": 1, "max_steps": 2, "prompts_per_step": 2, "show_responses": 0}

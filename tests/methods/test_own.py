@@ -20,7 +20,7 @@ from preftune.methods import own_loss
 from preftune.runs.own_code import load as load_own
 from preftune.training.prepared import without_effect
 from tests import tiny
-from tests.methods import exponential
+from examples import exponential
 from tests.training import runs
 from tests.training.processes import run_world
 
