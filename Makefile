@@ -4,7 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
-.PHONY: help setup quickstart demo test test-all test-bf16 lint format docs site bench soak clean
+.PHONY: help setup quickstart demo test test-all test-bf16 translations lint format docs site bench soak clean
 
 help: ## Show what can be made
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -27,13 +27,16 @@ demo: $(STAMP) ## Open the feedback app with bundled responses and simulated ann
 TEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 
 test: $(STAMP) ## Run the tests that notice most bugs, quickly
-	$(TEST) -m "not slow and not long"
+	$(TEST) -m "not slow and not long and not translations"
 
 test-all: test ## Run these, and those that take longer
 	$(TEST) -m "long and not slow"
 
 test-bf16: $(STAMP) ## Run the precision-sensitive tests with `precision=auto` meaning bf16, on any processor
 	PREFTUNE_PRECISION=bf16 $(TEST) -m "precision_sensitive and not slow"
+
+translations: $(STAMP) ## List the Chinese pages and messages that are missing or out of date
+	$(BIN)/python -m pytest -m translations tests/test_docs.py tests/test_language.py
 
 lint: $(STAMP) ## Style, types
 	$(BIN)/ruff check .

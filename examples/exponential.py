@@ -1,4 +1,4 @@
-"""A method on records in one file, as code outside the package adds it: DPO with the exponential loss of boosting."""
+"""A custom offline method in one file: DPO with the exponential loss of boosting."""
 
 from typing import Any
 
@@ -16,7 +16,7 @@ class ExponentialOptions(Options):
 
 
 def exponential(out: Outputs, batch: Batch, options: Any) -> tuple[Tensor, Metrics]:
-    """exp(-beta (log-ratio of the chosen response - that of the rejected one)), as the mean over pairs."""
+    """Return the mean over pairs of exp(-beta * (chosen log-ratio - rejected log-ratio)), and the pair metrics."""
     assert out.token_logprobs is not None and out.reference_logprobs is not None
     reward = options.beta * (batch.per_response(out.token_logprobs) - out.reference_logprobs)  # [G, N]
     losses = (reward.unsqueeze(1) - reward.unsqueeze(2)).exp()  # [G, N, N]: response i chosen, j rejected

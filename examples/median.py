@@ -1,4 +1,4 @@
-"""An online method in one file, as code outside the package adds it: the baseline is the group's median."""
+"""A custom online method in one file: GRPO-style policy gradient with the group median as baseline."""
 
 from typing import Any
 
@@ -15,7 +15,7 @@ class MedianSettings(ClipSettings):
 
 
 def against_median(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, None]:
-    """The response's reward minus its group's median, on every token; 0 for a response without a score."""
+    """Return per-token advantages: the reward minus the group's median, or 0 for a response without a score."""
     rewards = token_rewards(rollout, kl).sum(1).view(rollout.scores.shape).masked_fill(~rollout.scored, float("nan"))
     advantages = rewards - rewards.nanmedian(1, keepdim=True).values
     return rollout.per_token(advantages.clamp(-settings.largest, settings.largest).nan_to_num()), None

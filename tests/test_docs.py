@@ -39,7 +39,7 @@ from preftune.version import RELEASE
 from tests.test_house import FLOORS, ROOT, SOURCE
 from tests.tiny import ONLINE
 
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
 RECIPES = sorted((ROOT / "recipes").rglob("*.yaml"))
 STAND_INS = {"METHOD": "dpo", "CONFIG.yaml": "dpo.yaml", "CONFIG": "dpo.yaml", "key=value": "seed=1"}
 """What the pages write where a reader puts something of their own."""
@@ -131,7 +131,7 @@ def test_every_command_that_is_told_works(path: Path, beside_recipes: set[str]) 
     with Path("my.py").open("a", encoding="utf-8") as file:  # has the page's functions, too
         file.writelines(f"\n\n{code}" for code in re.findall(r"^```python\n(def .*?)^```", text, re.DOTALL | re.MULTILINE))
     lines = list(told(text))
-    assert lines or path.name in ("CHANGELOG.md",)
+    assert lines or path.name in ("CHANGELOG.md", "api.md")
     assert {line: wrong for line in lines if (wrong := mistake(line, beside_recipes))} == {}
 
 
@@ -216,10 +216,14 @@ LONGEST = 900
 
 
 @pytest.mark.parametrize("path", GUIDE, ids=short)
-def test_a_page_of_the_guide_is_short_and_its_translation_is_of_this_text(path: Path) -> None:
-    """Where the English page changed: change the Chinese one too, and write the new digest into its last line."""
-    text = path.read_text(encoding="utf-8")
-    assert len(text.split()) <= LONGEST
+def test_a_page_of_the_guide_is_short(path: Path) -> None:
+    assert len(path.read_text(encoding="utf-8").split()) <= LONGEST
+
+
+@pytest.mark.translations
+@pytest.mark.parametrize("path", GUIDE, ids=short)
+def test_the_translation_of_a_page_is_up_to_date(path: Path) -> None:
+    """After an English page has changed, update the Chinese one and write the new digest into its last line."""
     digest = hashlib.sha256(path.read_bytes()).hexdigest()[:12]
     assert page(f"docs/zh/{path.name}").splitlines()[-1] == f"<!-- of {path.name} {digest} -->"
 

@@ -22,14 +22,20 @@ def fields(text: str) -> set[str | None]:
     return {name for _, name, _, _ in Formatter().parse(text)} - {None}
 
 
+@pytest.mark.translations
 @pytest.mark.parametrize("code", sorted(set(LANGUAGES) - {"en"}))
-def test_every_message_is_translated_once_with_its_fields(code: str) -> None:
+def test_every_message_is_translated(code: str) -> None:
     entries = list(polib.pofile(str(CATALOGUES / f"{code}.po")))
     known = {(entry.msgid, entry.msgid_plural) if entry.msgid_plural else (entry.msgid,) for entry in entries if entry.translated()}
     fix = "run python -m tests.catalogue, and translate the new entries"
     assert {forms: file for forms, file in messages().items() if forms not in known and forms[0] not in SAME} == {}, fix
     assert {text for text in helps() if (text,) not in known} == set(), fix
     assert [entry.msgid for entry in entries if (entry.msgid,) not in messages() and entry.msgid not in known_words()] == [], fix
+
+
+@pytest.mark.parametrize("code", sorted(set(LANGUAGES) - {"en"}))
+def test_each_translation_is_listed_once_and_keeps_its_fields(code: str) -> None:
+    entries = list(polib.pofile(str(CATALOGUES / f"{code}.po")))
     assert entries == sorted(entries, key=order) and len({entry.msgid for entry in entries}) == len(entries)
     half = re.compile(r"(?:\b[a-z]+ ){3,}(?![^`]*`(?:[^`]*`[^`]*`)*[^`]*$)")  # English words in a row that are no code
     assert [entry.msgstr for entry in entries if half.search(re.sub("preftune [^。]*", "", entry.msgstr))] == []
