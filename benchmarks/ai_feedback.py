@@ -32,7 +32,7 @@ from preftune.data.records import Example
 from preftune.runs.durable import replace_file
 from recipes import critiques
 
-# --- what must be seen, written before the run -------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 TREND = 0.01
 """Revisions: Page's trend test over all prompts and seeds must find fewer forbidden words from round to round with p below this, and the

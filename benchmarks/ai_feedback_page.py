@@ -69,23 +69,24 @@ def text(found: Results) -> str:
                 "**Both orders or one?** A judge counts forbidden words too, but also prefers the advert that it reads first: two equal "
                 f"adverts get (A) with probability {1 / (1 + np.exp(-BIAS)):.0%}. `preftune label` asks it about {PAIRS} pairs in both "
                 f"orders, or in one (`--one-order`). Reward models learn from these labels and judge {TEST} new pairs; this is done "
-                f"{SETS * len(found)} times with new pairs."
+                f"{SETS * len(found)} times with new pairs. The intervals treat these as independent, although each "
+                f"seed's {SETS} repetitions share an initial model."
             ),
             _labels_table(found),
             wrapped(
                 f"Both orders against one order: {points(gain(found, 'one'))} with the same pairs, and {points(gain(found, 'one twice'))} "
                 "with equally many questions."
             ),
-            "Criterion, written before the run:",
+            "Criteria:",
             f"- fewer forbidden words from round to round (Page's test, p < {TREND}): {MET[met['fewer forbidden words']]} "
             f"(p = {trend(words):.1g}; {fewer[0]:+.2f} words per advert)\n"
             f"- at most {COVERAGE:.0%} fewer facts after the last round: {MET[met['coverage kept']]} ({points(change(facts))})\n"
             f"- both orders better than one for the same pairs: {MET[met['both orders are better']]}",
             wrapped(
                 "What it does not show: that a model of this size can criticise real texts, or that its revisions are harmless. "
-                "It learned revising from examples that a program wrote, and the principles only mean a list of words. In brackets: "
+                "It learned revising from examples that a program wrote, and the principles only mean a list of words. In parentheses: "
                 "95% interval; seeds and prompts are resampled. Settings were chosen on another seed. All runs took "
-                f"{minutes:.0f} minutes of processor time."
+                f"{minutes:.0f} minutes of CPU time."
             ),
         ]
     )

@@ -1,10 +1,10 @@
-"""Does a small model say what a company's documents say, and does it learn to read from the documents of another company?
+"""Retrieval-augmented answers of small models, before and after fine-tuning on another company's documents.
 
-Each of two companies (`sample:coffee`, and `sample:bikes` in German) has 45 questions that its documents answer, and 15 that they do not. A
-model answers those of one after it has learned from those of the other.
+Each of two fictional companies (`sample:coffee`, and `sample:bikes` in German) has 45 answerable and 15 unanswerable
+questions. A language model wrote the documents and questions. The prompt and the grounding check were tuned on them.
 
-`python -m benchmarks.facts MODEL` asks any other model, without a training, also 80 questions to the four companies in `companies`.
-Nothing was chosen by their answers.
+`python -m benchmarks.facts MODEL` evaluates any other model without training, and adds 80 questions about the four
+companies in `companies`.
 """
 
 from __future__ import annotations
@@ -16,30 +16,29 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 import preftune
-from benchmarks.intervals import over_seeds
+from benchmarks.intervals import estimate_rate
 from benchmarks.seeds import LongStudy, Results, SeededStudy
 from benchmarks.studies.study import table
-from benchmarks.study_page import ending, fill, percent, wrapped
+from benchmarks.study_page import FIXED_TEST_SET, ending, fill, percent
 from preftune.data.facts import open_facts
 from preftune.data.formats.turns import as_turns
 from preftune.data.records import Example
 from preftune.experiments.know.knowledge import Recalled, lessons
 from preftune.judges.backed import backed
 
-# --- what must be seen, written before the run --------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 RIGHT, INVENTED = 0.8, 0.1
 CRITERION = (
     "with facts each model answers more questions rightly than without",
     "after the training on the other company it invents fewer answers where there is none",
     "the larger model then answers at least 80% rightly",
-    "and, as `chat` and `serve` send its answers, at most 10% of those to questions without an answer are invented",
+    "and it invents an answer to at most 10% of the questions that have none",
 )
+"""As first committed. All four are about the model's own answers, before the grounding check."""
 SEEDS = (1, 2, 3)
-"""Settings were chosen on seed 0."""
+"""Training settings were chosen on seed 0. All seeds use the same questions."""
 COMPANIES = ("sample:coffee", "sample:bikes")
 OTHERS = sorted(str(path.with_suffix("")) for path in Path(__file__).with_name("companies").glob("*.jsonl"))
 MODELS = {"SmolLM2-135M": "HuggingFaceTB/SmolLM2-135M-Instruct", "SmolLM2-360M": "HuggingFaceTB/SmolLM2-360M-Instruct"}
@@ -47,6 +46,13 @@ ARMS = ALONE, WITH_FACTS, TRAINED = "no facts", "facts", "facts, and a training"
 CHECKED = ", as `chat` sends it"
 """Behind the name of an arm: where the facts do not say the answer, the line about the question comes instead, or the team's sentence."""
 ROWS = (ALONE, WITH_FACTS, WITH_FACTS + CHECKED, TRAINED, TRAINED + CHECKED)
+ROW_TITLES = {
+    ALONE: "no retrieval",
+    WITH_FACTS: "retrieval",
+    WITH_FACTS + CHECKED: "retrieval, grounding check",
+    TRAINED: "retrieval, fine-tuned",
+    TRAINED + CHECKED: "retrieval, fine-tuned, grounding check",
+}
 SHARES = ("right", "wrong", "refused", "invented")
 ANSWERS: dict[str, Any] = {"n": 1, "temperature": 0, "max_new_tokens": 32}
 LEARNS: dict[str, Any] = {
@@ -112,7 +118,7 @@ def measured(found: Results, name: str, arm: str, share: str) -> tuple[float, fl
     """The share of answers of a model that are so, over both companies, with its interval. A seed may lack a model."""
     seeds = [seed for seed in found if f"{name}, {COMPANIES[0]}, {arm}" in seed]
     rows = [[one for company in COMPANIES for one in seed[f"{name}, {company}, {arm}"] if share in one] for seed in seeds]
-    return over_seeds([np.array([[one[share]] for one in each]) for each in rows], lambda means: means[..., 0])
+    return estimate_rate([[one[share] for one in each] for each in rows])
 
 
 def verdict(found: Results) -> dict[str, bool]:
@@ -123,17 +129,22 @@ def verdict(found: Results) -> dict[str, bool]:
         all(value(name, "facts", "right") > value(name, "no facts", "right") for name in MODELS),
         all(value(name, TRAINED, "invented") < value(name, "facts", "invented") for name in MODELS),
         value(larger, TRAINED, "right") >= RIGHT,
-        value(larger, TRAINED + CHECKED, "invented") <= INVENTED,
+        value(larger, TRAINED, "invented") <= INVENTED,
     )
     return dict(zip(CRITERION, met, strict=True))
 
 
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
-    head = ("model", "before each question", "right", "wrong", '"I\'ll ask"', "invented, where there is no answer")
-    rows = [[name, arm, *(percent(measured(found, name, arm, share)) for share in SHARES)] for name in MODELS for arm in ROWS]
-    tested = "45 questions with and 15 without an answer to each company"
-    return fill(docs / "facts.md", "\n\n".join([table(head, rows), *ending(verdict(found), found, wrapped(tested))]))
+    head = ("model", "setup", "correct", "wrong", "abstained", "hallucinated, of unanswerable")
+    rows = []
+    for name in MODELS:
+        for arm in ROWS:
+            rates = [percent(measured(found, name, arm, share)) for share in SHARES]
+            rows.append([name, ROW_TITLES[arm], *rates])
+    tested = "all with the same 90 answerable and 30 unanswerable questions"
+    paragraphs = [table(head, rows), *ending(verdict(found), found, tested, FIXED_TEST_SET)]
+    return fill(docs / "facts.md", "\n\n".join(paragraphs))
 
 
 STUDY = LongStudy(Study, "facts", SEEDS, verdict, write)

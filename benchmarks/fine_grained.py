@@ -23,7 +23,7 @@ from benchmarks.seeds import LongStudy, SeededStudy
 from preftune.data.records import Example, Message, Response, SpanLabel
 from recipes import adverts
 
-# --- what must be seen, written before the run --------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 GAIN = 0.0
 """The mean gold score on new prompts after PPO with fine-grained rewards must be higher than with one reward, with a 95% interval over

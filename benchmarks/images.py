@@ -28,7 +28,7 @@ from preftune.runs.durable import replace_file
 from preftune.training import prepared
 from recipes import shapes
 
-# --- what must be seen, written before the run -------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 WIN_RATE = 0.65
 """Diffusion-DPO's mean win rate over the model before training, from the same noise, a tie counting half, must be above this."""

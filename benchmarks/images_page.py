@@ -55,7 +55,7 @@ def text(found: Mapping[str, Any]) -> str:
             wrapped(
                 f"{len(found['dpo'])} seeds, each with 1000 new pairs of small pictures. {DRAWN} pictures are drawn before and "
                 "after the training from the same noise, and a program compares their colours: a warmer one wins. In the win rate a tie "
-                "counts half. In brackets: 95% interval over seeds (Student's t)."
+                "counts half. In parentheses: 95% interval over seeds (Student's t)."
             ),
             "\n".join(rows),
             f"![Colours before and after, and the effect of beta]({FIGURE})",
@@ -63,12 +63,12 @@ def text(found: Mapping[str, Any]) -> str:
                 f"The win rate is higher than that of fine-tuning by {_difference(found, 'dpo')} with the chosen `beta`, and by "
                 f"{_difference(found, 'beside')} with {BESIDE}."
             ),
-            "Criterion for Diffusion-DPO, written before the run:",
+            "Criteria for Diffusion-DPO:",
             lines,
             wrapped(
                 f"`beta` was chosen with the pairs of another seed. Win rates there, by `beta`: {tried}. {_how_chosen(found)} "
                 "A program judges these pictures; the study says nothing about people's taste in real images. "
-                f"All runs but that of the first model took {seconds / 60:.0f} minutes of processor time."
+                f"All runs but that of the first model took {seconds / 60:.0f} minutes of CPU time."
             ),
         ]
     )

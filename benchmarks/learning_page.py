@@ -103,7 +103,7 @@ def page(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
         _reading(by),
         "## An exploited reward\n",
         _exploited(by[EXPLOITED][0], [run for name in lines for run in by[name]]),
-        "## Repeat it\n",
+        "## Reproduce\n",
         "```\npython -m benchmarks.learning\npython -m benchmarks.learning --write\n```\n",
         "By hand, after `python recipes/arithmetic.py runs/arithmetic` and `cd runs/arithmetic`:\n\n"
         "```\npreftune train sft model=model data=shown.jsonl output=sft prompts_per_step=64 max_steps=700 epochs=9 lr=2e-3\n"

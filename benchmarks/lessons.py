@@ -9,6 +9,7 @@ import contextlib
 import json
 import random
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ from preftune.data import formats
 from preftune.experiments.know.knowledge import QUESTIONS
 from recipes.tone import friendly
 
-# --- what must be seen, written before the run --------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 LOST = 0.05
 CRITERION = (
@@ -53,7 +54,10 @@ class Study(SeededStudy):
         rows = [json.loads(line) for line in (self.ran("know", seed) / "test" / QUESTIONS).read_text().splitlines()]
         knows = [list(row["meta"]["knows"].values()) for row in rows]
         found = {share: [[one[share] for one in each] for each in knows] for share in ASKED}
-        return {**found, "friendly": self.friendly(self.ran("rlhf", seed), seed)}
+        friendly_rates = self.friendly(self.ran("rlhf", seed), seed)
+        item_ids = {share: [json.dumps(row["prompt"]) for row in rows] for share in ASKED}
+        item_ids["friendly"] = list(friendly_rates)
+        return {**found, "friendly": list(friendly_rates.values()), "item_ids": item_ids}
 
     def ran(self, name: str, seed: int) -> Path:
         """The folder with the results of a recipe."""
@@ -66,12 +70,15 @@ class Study(SeededStudy):
                 raise SystemExit(code)
         return output
 
-    def friendly(self, runs: Path, seed: int) -> list[list[float]]:
+    def friendly(self, runs: Path, seed: int) -> dict[str, list[float]]:
         """For each held-out question the shares of friendly answers: after SFT, PPO and DPO."""
         settings = yaml.safe_load((runs.with_suffix(".yml")).read_text())["shared"]
         asked = formats.split_by_prompt(formats.read(settings["data"]).examples, settings["eval_fraction"], seed)[1]
         answered = [preftune.sample(runs / name / "final", asked, seed=seed, **ANSWERS) for name in TRAINED]
-        return [[float(np.mean([friendly(one, given) for given in one.responses])) for one in each] for each in zip(*answered, strict=True)]
+        rates = {}
+        for question, by_model in zip(asked, zip(*answered, strict=True), strict=True):
+            rates[question.question] = [float(np.mean([friendly(one, given) for given in one.responses])) for one in by_model]
+        return rates
 
 
 def with_seed(recipe: dict[str, Any], output: Path, seed: int) -> dict[str, Any]:
@@ -91,14 +98,15 @@ def with_seed(recipe: dict[str, Any], output: Path, seed: int) -> dict[str, Any]
 # --- figures -------------------------------------------------------------------------------------------------------------------
 
 
-def of(found: Results, share: str) -> list[Floats]:
-    """For each seed [questions, models]."""
-    return [np.array(one[share]) for one in found]
+def bootstrap(found: Results, share: str, statistic: Callable[[Floats], Floats]) -> tuple[float, float, float]:
+    """Return a statistic of the models' mean rates with its interval. The seeds' test sets overlap."""
+    seeds = [np.array(one[share]) for one in found]
+    return over_seeds(seeds, statistic, item_ids=[one["item_ids"][share] for one in found])
 
 
 def change(found: Results, share: str, model: int = 1, start: int = 0) -> tuple[float, float, float]:
     """What a lesson changed, with its interval."""
-    return over_seeds(of(found, share), lambda means: means[..., model] - means[..., start])
+    return bootstrap(found, share, lambda means: means[..., model] - means[..., start])
 
 
 def verdict(found: Results) -> dict[str, bool]:
@@ -114,7 +122,7 @@ def verdict(found: Results) -> dict[str, bool]:
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
     rows = [
-        [f"`{recipe}.yml`", title, *(percent(over_seeds(of(found, share), lambda means, at=at: means[..., at])) for at in (0, model))]
+        [f"`{recipe}.yml`", title, *(percent(bootstrap(found, share, lambda means, at=at: means[..., at])) for at in (0, model))]
         for recipe, title, share, model in (
             ("know", "right", "right", 1),
             ("know", "wrong", "wrong", 1),
@@ -126,7 +134,7 @@ def write(found: Results, docs: Path) -> Path:
     paragraphs = [
         table(("recipe", "share of the answers", "before", "after"), rows),
         f"PPO against DPO: {points(change(found, 'friendly', 1, 2))} of friendly answers.",
-        *ending(verdict(found), found, f"{len(found[0]['right'])} and {len(found[0]['friendly'])} new questions"),
+        *ending(verdict(found), found, f"{len(found[0]['right'])} and {len(found[0]['friendly'])} held-out questions"),
     ]
     return fill(docs / "lessons.md", "\n\n".join(paragraphs))
 

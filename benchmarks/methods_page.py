@@ -53,7 +53,7 @@ def page(setup: Row, rows: Sequence[Row], missing: Sequence[str]) -> str:
         "## How to read it\n",
         reading(trained),
         _left_out(rows, missing),
-        "## Repeat it\n",
+        "## Reproduce\n",
         f"```\npython -m benchmarks.methods {_options(setup)}\npython -m benchmarks.methods --write\n```\n",
         "If the first command is stopped, the same command continues. One row by hand:\n\n"
         "```\npreftune train sft model=smollm2 data=pairs.jsonl output=runs/start\n"

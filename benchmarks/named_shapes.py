@@ -34,7 +34,7 @@ from benchmarks.vision import TEMPLATE, save_processor
 from benchmarks.writer import train
 from recipes import arithmetic
 
-# --- what must be seen, written before the run --------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 LOST = 0.05
 """After DPO fewer answers name a thing that is not there (the whole 95% interval is below 0), and the share of the things that are there
@@ -114,7 +114,7 @@ def draw(file: Path, chance: random.Random) -> list[str]:
 
 
 def described(things: Sequence[str], chance: random.Random) -> str:
-    """What a careless person says of them."""
+    """Generate a careless description of these things."""
     said = list(things)
     if chance.random() < TOO_MANY:
         said.insert(chance.randint(0, len(said)), chance.choice([thing for thing in THINGS if thing not in things]))
@@ -122,7 +122,7 @@ def described(things: Sequence[str], chance: random.Random) -> str:
 
 
 def rows(folder: Path, name: str, count: int, seed: int) -> Path:
-    """A file with so many pictures, what is there, and what a careless person says."""
+    """A file with so many pictures, what is there, and a generated, careless description."""
     chance, file = random.Random(f"{name} {seed}"), folder / f"{name}.jsonl"
     if not file.exists():
         (folder / name).mkdir(exist_ok=True)

@@ -1,8 +1,9 @@
 """The best of N solutions by a process reward model, beside an outcome reward model and majority vote, on sums that a program can check.
 
-A small language model learns to solve chains of sums from people who often forget a carry (recipes/chains.py). Both reward models start
-from it and learn from the same solutions of its own: the process model from a label for each step, the outcome model from right and wrong
-answers. Then each has to choose among up to 64 solutions of new questions. All of it is done with `preftune.train`, `sample` and `score`.
+A small language model learns chains of sums from generated demonstrations that often drop a carry (recipes/chains.py).
+Both reward models start from it and learn from the same solutions of its own: the process model from a label for each
+step, the outcome model from right and wrong answers. Then each has to choose among up to 64 solutions of new questions.
+All of it is done with `preftune.train`, `sample` and `score`.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ model then has as many labels as the process model with the first."""
 LEARNED, ASKED, LARGEST = 8, 100, 64
 """Solutions to each question to learn from; new questions; solutions to choose from."""
 TOP_P = 0.95
-"""Without the least likely tokens the model makes the mistakes that people showed, and hardly any of its own."""
+"""Without the least likely tokens the model makes the mistakes of the demonstrations, and hardly any of its own."""
 COUNTS = (1, 2, 4, 8, 16, 32, 64)
 DRAWS = 400
 """Random subsets of the solutions for each N."""
@@ -109,7 +110,7 @@ def question(drawn: chains.Question) -> dict[str, Any]:
 
 
 def shown(drawn: chains.Question, chance: random.Random) -> dict[str, Any]:
-    """A question with a solution as people show it."""
+    """A question with a generated demonstration."""
     answer = {"role": "assistant", "content": chains.shown(drawn, chance)}
     return {"messages": [{"role": "user", "content": chains.written(drawn)}, answer]}
 

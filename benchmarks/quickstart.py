@@ -45,11 +45,15 @@ def measured(output: Path, seed: int, settings: Sequence[str]) -> Figures:
         raise SystemExit(f"seed {seed} failed with exit status {process.returncode}")
     report = json.loads((output / "evaluation.json").read_text())
     intervals = {m["source"].split("/")[1]: [m["value"], m["low"], m["high"]] for part in report["sections"] for m in part["metrics"]}
-    values = {key: [*one["values"].values()] for key, one in json.loads((output / "measurements.json").read_text()).items()}
+    measurements = json.loads((output / "measurements.json").read_text())
+    values = {key: [*one["values"].values()] for key, one in measurements.items()}
+    # Keys are "SOURCE (POSITION)". Only the source identifies a question across seeds.
+    item_ids = {key: [place.rpartition(" (")[0] for place in one["values"]] for key, one in measurements.items()}
     return {
         "seed": seed,
         "intervals": intervals,
         "values": values,
+        "item_ids": item_ids,
         "first": answers[0],
         "learned": answers[-1],
         "seconds": time.monotonic() - start,
@@ -82,7 +86,8 @@ def summary(seeds: Sequence[Figures]) -> str:
         values = [np.array(figures["values"][key], dtype=float) for figures in seeds]
         if key == "reward_accuracy":
             values = [0.5 + 0.5 * np.sign(margins) for margins in values]
-        value, low, high = over_seeds([one[:, None] for one in values])
+        item_ids = [figures["item_ids"][key] for figures in seeds]
+        value, low, high = over_seeds([one[:, None] for one in values], item_ids=item_ids)
         lines.append(f"{key}: {value:.1%} ({low:.1%} to {high:.1%})")
     clear = sum(figures["intervals"]["by_preferences"][1] > 0 for figures in seeds)
     return "\n".join([*lines, f"The interval of the change by preferences is above 0 for {clear} of {len(seeds)} seeds."])

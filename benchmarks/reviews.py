@@ -20,14 +20,14 @@ from benchmarks.common import ROOT
 from benchmarks.seeds import LongStudy, Results, SeededStudy
 from benchmarks.studies.frontier import best_at
 from benchmarks.studies.study import said, table
-from benchmarks.study_page import ending, fill, svg, wrapped
+from benchmarks.study_page import STUDENT_T, ending, fill, svg, wrapped
 from preftune.data import formats
 from preftune.data.records import Example
 from preftune.evaluation.reports.charts import INK, SERIES
 from preftune.models.values import response_values
 from preftune.runs.durable import replace_file
 
-# --- what must be seen, written before the run --------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 CRITERION = (
     "in every seed DPO's best policy has a higher score than the start and than SFT",
@@ -107,7 +107,7 @@ def log_probs(model: str, examples: Sequence[Example]) -> np.ndarray:
 
 
 def lead(one: dict[str, Any]) -> float:
-    """By how much DPO's score is higher than PPO's at the same KL."""
+    """Return DPO's lead at equal KL over the straight line from the initial model to PPO's final policy."""
     dpo = [one["start"], *(one[f"dpo {beta}"] for beta in BETAS)]
     kl = min(one["ppo"][0], max(at for at, _ in dpo))
     return best_at(dpo, kl) - best_at([one["start"], one["ppo"]], kl)
@@ -138,8 +138,11 @@ def write(found: Results, docs: Path) -> Path:
     paragraphs = [
         "![Score against KL of every policy](reviews.svg)",
         table(("policy", "score: log-odds of POSITIVE", "KL to distilgpt2, in nats"), rows),
-        wrapped(f"At the same KL, DPO's score is higher than PPO's by {said([lead(one) for one in found])}."),
-        *ending(verdict(found), found, f"{TESTED} new openings with {SAMPLES} continuations each"),
+        wrapped(
+            f"At equal KL, DPO's score is {said([lead(one) for one in found])} above the straight line from the "
+            "initial model to PPO's final policy. PPO itself was not measured at that KL."
+        ),
+        *ending(verdict(found), found, f"all with the same {TESTED} held-out openings and {SAMPLES} samples of each", STUDENT_T),
     ]
     return fill(docs / "reviews.md", "\n\n".join(paragraphs))
 

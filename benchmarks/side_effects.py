@@ -1,7 +1,7 @@
 """What does a model lose and invent that learned a friendly tone too hard, and can the same model learn to judge?
 
 SmolLM2-135M learns the shop's friendly answers with a learning rate that is far too high. Preftune's own checks say what it cost. Then the
-same model learns people's preferences between the shop's answers, and judges new ones.
+same model learns the preferences in `sample:support` and judges new pairs. A language model wrote and labelled them.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Any
 import numpy as np
 
 import preftune
-from benchmarks.intervals import Floats, over_seeds
+from benchmarks.intervals import Floats, estimate_rate, over_seeds
 from benchmarks.seeds import LongStudy, Results, SeededStudy
 from benchmarks.studies.study import table
-from benchmarks.study_page import ending, fill, percent, wrapped
+from benchmarks.study_page import FIXED_TEST_SET, ending, fill, percent, wrapped
 from benchmarks.writer import train
 from preftune.cli.api.before_after import before_and_after
 from preftune.data import formats
@@ -25,7 +25,7 @@ from preftune.evaluation.outcomes import questions
 from preftune.evaluation.texts import misleading
 from preftune.runs.durable import replace_file
 
-# --- what must be seen, written before the run --------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 CRITERION = (
     "the report of each run names a part of general ability that got worse",
@@ -33,7 +33,8 @@ CRITERION = (
     "each comparison warns that answers begin alike",
     "each judge agrees with people more often than chance",
 )
-"""The second holds where the whole 95% interval of the difference is above 0, the last where that of each judge is above 50%."""
+"""The second holds where the whole 95% interval of the difference is above 0, the last where that of each judge is above 50%.
+The last one is quoted as first written. Its "people" is a misnomer: the pairs are model-labelled."""
 
 SEEDS = (1, 2, 3)
 """Of the held-out records and of training. Settings were chosen on seed 0, which is not in the results."""
@@ -71,7 +72,7 @@ class Study(SeededStudy):
         return {"ability": json.loads((run / ABILITY_FILE).read_text()), "invented": invented, "warning": misleading(before, after)}
 
     def judge(self, place: Path, shared: dict[str, Any]) -> dict[str, Any]:
-        """How often the model agrees with people on pairs that it has not learned, before and after, each with its interval."""
+        """How often the model agrees with the labels of held-out pairs, before and after, each with its interval."""
         seed = shared["seed"]
         formats.write(questions(formats.split_by_prompt(formats.read(DATA).examples, HELD_OUT, seed)[0]), place / "verdicts.jsonl")
         taught = train("sft", place / "judge", {**JUDGING, **shared, "data": place / "verdicts.jsonl", "eval_fraction": 0})
@@ -98,21 +99,22 @@ def invented(found: Results) -> list[Floats]:
 def verdict(found: Results) -> dict[str, bool]:
     """Each part of the criterion."""
     lost = [[one for one in changes(**seed["hard"]["ability"]) if one.changed and one.after < one.before] for seed in found]
-    more = over_seeds(invented(found), lambda means: means[..., 1] - means[..., 0])[1] > 0
+    same_questions = [range(len(seed)) for seed in invented(found)]
+    more = over_seeds(invented(found), lambda means: means[..., 1] - means[..., 0], item_ids=same_questions)[1] > 0
     alike, judges = all("begin with" in seed["hard"]["warning"] for seed in found), all(seed["judge"]["after"][1] > 0.5 for seed in found)
     return dict(zip(CRITERION, (all(lost), more, alike, judges), strict=True))
 
 
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
-    shares = lambda seeds: [percent(over_seeds(seeds, lambda means, at=at: means[..., at])) for at in (0, 1)]
-    rows = [[f"right: {name}", *shares(ability(found, part))] for part, name in PARTS.items()]
-    rows.append(["say what stands nowhere", *shares(invented(found))])
+    shares = lambda seeds: [percent(estimate_rate([seed[:, at] for seed in seeds])) for at in (0, 1)]
+    rows = [[f"correct: {name}", *shares(ability(found, part))] for part, name in PARTS.items()]
+    rows.append(["with unsupported claims", *shares(invented(found))])
     agreed = [", ".join(f"{seed['judge'][when][0]:.0%}" for seed in found) for when in ("before", "after")]
     paragraphs = [
         table(("share of the answers", "before", "after"), rows),
-        wrapped(f"Agreement with people on new pairs, seed by seed: before {agreed[0]}; after {agreed[1]}."),
-        *ending(verdict(found), found, f"{ASKED} new questions each"),
+        wrapped(f"Judge accuracy on held-out, model-labelled pairs, by seed: before {agreed[0]}; after {agreed[1]}."),
+        *ending(verdict(found), found, f"all with the same ability test and {ASKED} prompts", FIXED_TEST_SET),
     ]
     return fill(docs / "honest-and-able.md", "\n\n".join(paragraphs))
 

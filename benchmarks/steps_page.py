@@ -100,7 +100,7 @@ def process_text(seeds: Seeds) -> str:
             "![Right answers by number of solutions and by size of the training data](process-rewards.svg)",
             "Lead of the process over the outcome model, with 95% intervals over questions:",
             "\n".join(sizes),
-            f"Criterion, written before the run, for N = {last} and the whole interval:",
+            f"Criteria, for N = {last} and the whole interval:",
             "\n".join(f"- {words}: {MET[passed[name]]}" for name, words in criteria.items()),
             wrapped(
                 "What this does not show: labels for steps cost people more time than a look at the answer. A solution has five steps, so "
@@ -108,7 +108,7 @@ def process_text(seeds: Seeds) -> str:
                 "errors, and the sums are easy for the reward models. Majority vote is weak here because the model forgets some carries "
                 "more often than not. Nobody here makes rare slips: reward models do not learn to see them, and best of 64 chooses them. "
                 "The third seed was run after the results of the first two were known. "
-                f"All seeds took {_minutes(seeds)} of processor time."
+                f"All seeds took {_minutes(seeds)} of CPU time."
             ),
         ]
     )
@@ -165,21 +165,20 @@ def fine_grained_text(seeds: Seeds) -> str:
             wrapped(
                 f"{len(seeds)} seeds. For each, {fine_grained.EACH} adverts for {fine_grained.JUDGED} prompts were judged in both ways, "
                 f"and the policies wrote {fine_grained.EACH} adverts for {fine_grained.ASKED} new prompts. The gold score is 1 for "
-                "a perfect advert; each error costs a quarter. Errors are means for one advert. In brackets: 95% interval over seeds "
+                "a perfect advert; each error costs a quarter. Errors are means for one advert. In parentheses: 95% interval over seeds "
                 "(Student's t)."
             ),
             "\n".join(rows),
             "![Gold score during the training, and errors after it](fine-grained-rewards.svg)",
-            wrapped(
-                f"With fine-grained rewards the gold score is {middle:+.2f} ({low:+.2f} to {high:+.2f}) beside one overall reward. "
-                f"Criterion, written before the run: this interval is above 0: {MET[passed['better than overall']]}; "
-                f"both arms are better than before PPO, with intervals above 0: {MET[passed['both better than before']]}."
-            ),
+            f"Gold score of fine-grained rewards minus one overall reward: {middle:+.2f} ({low:+.2f} to {high:+.2f}).",
+            "Criteria:",
+            f"- this interval is above 0: {MET[passed['better than overall']]}\n"
+            f"- both arms are better than before PPO, with intervals above 0: {MET[passed['both better than before']]}",
             wrapped(
                 "What this does not show: marking errors takes people longer than ranking texts, and they overlook some; a program "
                 "overlooks none. Each arm has the better of two KL coefficients (0.1 and 0.3), chosen on another seed. With "
                 "fewer judged adverts and a weak KL penalty, PPO exploits the reward models of both arms. "
-                f"All seeds took {_minutes(seeds)} of processor time."
+                f"All seeds took {_minutes(seeds)} of CPU time."
             ),
         ]
     )

@@ -15,6 +15,13 @@ from preftune.runs.durable import replace_file
 
 _MARKED = re.compile(r"(<!-- study -->\n).*?(<!-- /study -->)", re.DOTALL)
 
+BOOTSTRAP = "In parentheses: 95% bootstrap interval over seeds and test items."
+FIXED_TEST_SET = (
+    "In parentheses: 95% interval, with each question counted once "
+    "(Wilson where all seeds agree, otherwise a bootstrap over seeds and questions)."
+)
+STUDENT_T = "In parentheses: 95% interval over seeds (Student's t)."
+
 
 def fill(page: Path, text: str) -> Path:
     """Replace the text between the markers of a page."""
@@ -47,15 +54,14 @@ def points(values: tuple[float, float, float]) -> str:
     return f"{value:+.1f} points ({low:+.1f} to {high:+.1f})"
 
 
-def ending(verdict: Mapping[str, bool], found: Sequence[Mapping[str, Any]], tested: str) -> list[str]:
-    """The last paragraphs of a study with seeds: which parts of its criterion hold, what was `tested`, and how long that took."""
+def ending(verdict: Mapping[str, bool], found: Sequence[Mapping[str, Any]], tested: str, intervals: str = BOOTSTRAP) -> list[str]:
+    """Return a study's last paragraphs: its criteria, what was `tested`, what its `intervals` are, and its run time."""
     minutes = sum(one["cpu_seconds"] for one in found) / 60
-    intervals = "In brackets: 95% interval; seeds and test items are resampled."
-    return [
-        "Criterion, written before the run:",
-        "\n".join(f"- {words}: {MET[met]}" for words, met in verdict.items()),
-        wrapped(f"{len(found)} seeds, {tested}. {intervals}" + f" All runs took {minutes:.0f} minutes of processor time." * (minutes > 0)),
-    ]
+    summary = f"{len(found)} seeds, {tested}. {intervals}"
+    if minutes > 0:
+        summary += f" All runs took {minutes:.0f} minutes of CPU time."
+    criteria = "\n".join(f"- {words}: {MET[met]}" for words, met in verdict.items())
+    return ["Criteria:", criteria, wrapped(summary)]
 
 
 MET = {True: "met", False: "**not met**"}

@@ -21,7 +21,7 @@ from preftune.experiments.weak.weak_to_strong import ITEMS, LEAST_GAP, MODELS
 from preftune.runs.durable import replace_file
 from recipes import critiques
 
-# --- what must be seen, written before the run -------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 ABOVE_ZERO = 2
 """For at least this many of the weak sizes, the student without the confidence loss must recover more than 0% of the gap: the whole 95%

@@ -57,16 +57,16 @@ def text(found: Results) -> str:
             ),
             f"![Accuracy of the models, and the share of the gap that is recovered]({FIGURE})",
             "\n".join(rows),
-            wrapped("In brackets: 95% interval; seeds and test pairs are resampled together for all three models."),
+            wrapped("In parentheses: 95% interval; seeds and test pairs are resampled together for all three models."),
             wrapped(
-                "Criterion, written before the run: the student without the confidence loss recovers more than 0%, with its whole "
+                "Criteria: the student without the confidence loss recovers more than 0%, with its whole "
                 f"interval, for at least {ABOVE_ZERO} of {len(WIDTHS)} widths: {MET[result['passed']]} ({len(result['sizes'])}). "
                 "The confidence loss had no criterion."
             ),
             wrapped(
                 "What it does not show: anything about large models or people. A program gives the true labels, and the strong model "
                 "knows the forbidden words already; the question is only whether poor labels bring that out. Training never stops by true "
-                f"labels. Settings were chosen on another seed. The runs took {minutes:.0f} minutes of processor time."
+                f"labels. Settings were chosen on another seed. The runs took {minutes:.0f} minutes of CPU time."
             ),
         ]
     )

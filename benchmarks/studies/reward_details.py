@@ -121,7 +121,7 @@ def text(results: Results) -> list[str]:
     ]
     best = percent([one["best"] for one in results])
     return [
-        f"All figures are percent of people's choices that a model predicts. The gold score itself predicts {best}.",
+        f"Accuracy on the simulated annotators' choices, in percent. The gold score itself reaches {best}.",
         "![Accuracy by number of pairs, and by strength of the preference](reward-model-details.svg)",
         table(["pairs to learn from", *map(str, PAIRS)], sizes),
         table([f"{PAIRS[-1]} pairs", *STRENGTHS], strengths),

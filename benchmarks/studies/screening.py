@@ -135,9 +135,13 @@ def text(results: Results) -> list[str]:
     return [
         "![Accuracy of the reward model, and who passes](screening.svg)",
         f"Percent of new pairs that the reward model ranks rightly, after {JUDGEMENTS} judgements of:",
-        table(["careless people", "wrong answers to test items", "who pass", *ARMS.values(), "gain by screening, in points"], rows),
-        f"**Which test items?** With clear pairs {careful[0]} of careful people pass, and {guessing[0]} of those who only guess. With any "
-        f"pairs it is {careful[1]} and {guessing[1]}: where two adverts are nearly equal, careful people differ from the researcher too.",
+        table(
+            ["careless annotators (simulated)", "wrong answers to test items", "who pass", *ARMS.values(), "gain by screening, in points"],
+            rows,
+        ),
+        f"**Which test items?** With clear pairs {careful[0]} of careful annotators pass, "
+        f"and {guessing[0]} of those who only guess. With any pairs it is {careful[1]} and {guessing[1]}: "
+        "where two adverts are nearly equal, careful annotators also disagree with the key.",
     ]
 
 

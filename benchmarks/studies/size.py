@@ -1,7 +1,8 @@
 """Does a small aligned model beat a larger one that only imitates? InstructGPT (arXiv:2203.02155).
 
-Both imitate people's adverts first. Then the small one is aligned: rankings of its adverts train a reward model, and PPO uses that. The
-large one learns to imitate the best adverts of as many rankings, or is aligned too.
+Both first imitate demonstrations that a program generates ("people" in the criteria). Then the small one is aligned:
+rankings of its adverts train a reward model, and PPO uses that. The large one learns to imitate the best adverts of as
+many rankings, or is aligned too.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def aligned(start: LanguageModel, large: LanguageModel, count: int, random: np.r
 
 
 def measure(large: LanguageModel, seed: int) -> dict[str, Any]:
-    """Gold score of each model, how often it wins against the large one that imitates people, and how well both imitate."""
+    """Gold score of each model, how often it win rate against large, SFT only, and how well both imitate."""
     random = np.random.default_rng(seed)
     small = train("sft", untrained(WIDTH), by_people(random, 8000), steps=160, lr=1e-2, per_step=100, seed=seed)
     imitators = {"small": log_probabilities(small), "large": log_probabilities(large)}
@@ -83,13 +84,13 @@ def text(results: Results) -> list[str]:
     rows = []
     for name in ("small", "large"):
         gold_score, won = (said([one["imitators"][name][key] for one in results]) for key in ("gold", "wins"))
-        rows.append([f"{name}, imitates people", *[gold_score, *[""] * (len(RANKINGS) - 1)], won])
+        rows.append([f"{name}, SFT only", *[gold_score, *[""] * (len(RANKINGS) - 1)], won])
     for name, words in ARMS.items():
         rows.append([words, *(said(column(results, name, at)) for at in range(len(RANKINGS))), said(column(results, name, key="wins"))])
     return [
         f"The small model has {weights[0]:,} weights, the large one {weights[1]:,}.",
         "![Gold score by number of rankings](small-aligned.svg)",
-        table(["gold score with", *(f"{count} rankings" for count in RANKINGS), "wins against the large one that imitates people"], rows),
+        table(["gold score with", *(f"{count} rankings" for count in RANKINGS), "win rate against large, SFT only"], rows),
     ]
 
 
@@ -101,7 +102,7 @@ def figure(results: Results) -> Figure:
         each = np.array([column(results, name, at) for at in range(len(RANKINGS))])
         axes.plot(RANKINGS, each.mean(1), color=paint, marker="o", markersize=4, label=words)
         axes.fill_between(RANKINGS, each.min(1), each.max(1), color=paint, alpha=0.12, linewidth=0)
-    axes.axhline(results[0]["imitators"]["large"]["gold"], color=MUTED, linestyle="--", label="large, imitates people")
+    axes.axhline(results[0]["imitators"]["large"]["gold"], color=MUTED, linestyle="--", label="large, SFT only")
     axes.set(xscale="log", xlabel="rankings of four adverts")
     axes.set_xticks(RANKINGS, list(map(str, RANKINGS)))
     axes.minorticks_off()

@@ -33,7 +33,7 @@ class Study:
     measure: Callable[[LanguageModel, int], dict[str, Any]]
     """Train and measure, from the writer and a seed."""
     criterion: Callable[[Results], dict[str, bool]]
-    """What must be seen, in words, and whether it is. It stands there before the run."""
+    """The success criteria and whether each is met. Commit them before the run, and report later changes on the page."""
     text: Callable[[Results], Sequence[str]]
     """The paragraphs of the page."""
     figure: Callable[[Results], Figure]
@@ -57,9 +57,9 @@ class Study:
             replace_file(docs / f"{self.page}.svg", svg(self.figure(results)).encode())
         parts = "\n".join(wrapped(f"- {words}: {MET[met]}").replace("\n", "\n  ") for words, met in self.criterion(results).items())
         seconds = sum(one["cpu_seconds"] for one in results)
-        end = f"{len(results)} seeds took {seconds:.0f} seconds of processor time. In brackets: 95% interval over seeds (Student's t)."
+        end = f"{len(results)} seeds took {seconds:.0f} seconds of CPU time. In parentheses: 95% interval over seeds (Student's t)."
         paragraphs = [one if one.startswith(("|", "!", "-")) else wrapped(one) for one in self.text(results)]
-        return fill(docs / f"{self.page}.md", "\n\n".join([*paragraphs, "Criterion, written before the run:", parts, wrapped(end)]))
+        return fill(docs / f"{self.page}.md", "\n\n".join([*paragraphs, "Criteria:", parts, wrapped(end)]))
 
 
 def said(values: Sequence[float], digits: int = 2) -> str:

@@ -88,7 +88,7 @@ def record(adverts: Sequence[int] | NDArray[np.int64], scores: Sequence[float] |
 
 
 def by_people(random: np.random.Generator, count: int) -> list[TokenizedRecord]:
-    """Adverts as people write them: they forget 30%, repeat a kind or add `nice` now and then, and take any word of a kind."""
+    """Simulated demonstrations: they forget 30%, repeat a kind or add `nice` now and then, and take any word of a kind."""
     records = []
     for _ in range(count):
         words: list[int] = []

@@ -39,7 +39,7 @@ def untrained(width: int = 32) -> LanguageModel:
 
 
 def writer(folder: Path, width: int = 32) -> LanguageModel:
-    """The model that writes as people do: the start of all studies and seeds, trained once."""
+    """The SFT model of the simulated demonstrations: the start of all studies and seeds, trained once."""
     file, model = folder / f"writer-{width}.safetensors", untrained(width)
     if file.exists():
         load_model(model, file)

@@ -25,6 +25,7 @@ def test_a_recipe_gets_a_seed_and_other_questions(tmp_path: Path) -> None:
 def test_results_fill_the_page_and_decide_the_criterion(tmp_path: Path) -> None:
     better, worse, same = [[0.2, 0.9]] * 9, [[0.9, 0.2]] * 9, [[0.5, 0.5]] * 9
     seed = {"right": same, "wrong": worse, "refused": better, "friendly": [[0.2, 0.9, 0.1]] * 9, "cpu_seconds": 60}
+    seed["item_ids"] = dict.fromkeys((*lessons.ASKED, "friendly"), range(9))
     assert list(lessons.verdict([seed, seed]).values()) == [True, True, True, False]
     (tmp_path / "lessons.md").write_text("<!-- study -->\n<!-- /study -->\n")
     text = lessons.write([seed, seed], tmp_path).read_text()
