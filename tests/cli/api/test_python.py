@@ -200,7 +200,7 @@ def cells(path: Path) -> list[str]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["docs/python.md", "recipes/notebook.ipynb", "recipes/new-loss.ipynb"])
+@pytest.mark.parametrize("name", ["README.md", "docs/python.md", "recipes/notebook.ipynb", "recipes/new-loss.ipynb"])
 def test_it_runs_from_top_to_bottom(name: str, model: Path, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a tiny model in the place of smollm2."""
     (here / "smollm2").symlink_to(model)
