@@ -1,37 +1,35 @@
 r"""Are two answers the same? Is an answer right? Everybody who compares answers asks here.
 
-How two answers are compared depends on what they are: a letter of a choice, yes or no, a quantity, a formula, or words. Words are those
-that an answer adds to its question, so "The capital of Peru is Lima." and "It is Lima." are the same.
+How two answers are compared depends on what they are: a letter of a choice, yes or no, a quantity, a formula, or words. Formulas are
+compared by math-verify. Words are those that an answer adds to its question, so "The capital of Peru is Lima." and "It is Lima." are
+the same.
 
 It is read strictly, since a policy in training finds every answer that is counted by mistake. A response gives one answer: the last
 \boxed{}, or what follows the last "####" or "answer is"; without any of these the last number, or the sentence that adds least to its
-question. Lists ("3 or 4", "A, B, C"), negated answers ("not 5") and parts of an expression ("5x") are no answer. What a reasoning model
-thinks before its answer does not count.
+question. Hedges ("3, or maybe 4", "A, B, C"), negated answers ("anything but 5") and parts of an expression ("5x") are no answer. What
+a reasoning model thinks before its answer does not count.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Literal
 
-from preftune.data.formats.single import boxed
 from preftune.data.records import Example, Response
-from preftune.judges.answers.formulas import equal_formulas
-from preftune.judges.answers.quantities import Quantity, asked_units, quantities_in
+from preftune.judges.answers.formulas import Formula, equal_formulas, find_formula, have_different_units, is_unevaluated
+from preftune.judges.answers.hedges import CONTEXT, ends_in_doubt, has_rival_number, is_bare_alternatives, is_doubted, is_negated
+from preftune.judges.answers.latex import format_number, normalize_spelling
+from preftune.judges.answers.marks import Span, find_marked
+from preftune.judges.answers.quantities import Quantity, asked_units, quantities_in, uses_decimal_comma
 from preftune.judges.answers.words import Statement, added, affirms, asks_whether, statement
 from preftune.judges.completion import without_thoughts
 
 _SEPARATOR = r"\s*(?:[,;&/+×x~–、或者和与到至-]|\b(?:or|and|to|by|times|oder|und|bis)\b)*\s*"
 _NOT_BEFORE = re.compile(rf"(?:\d{_SEPARATOR}|\b(?:not|never|than|nor|nicht)\s+|n't\s+|不是?|[大小多少]于|分之|\\[a-z]+\s*)\Z")
 _NOT_AFTER = re.compile(rf"{_SEPARATOR}[-(]?\.?\d|[a-z](?![a-z])|\s*[\\^{{]|\s*and a\b|\s*(?:多|分之)")
-_MARKS = (
-    # Above other text, a line that begins with a word or a numbered point is a heading.
-    re.compile(r"(?<!#)####(?=[^\n]*+\s*+\Z|[^\w\n]*+(?:frac\{|[a-h][^\w\n]*+\n|\d++(?:[.,/]\d++)*+(?:[^\w\n]*+\n|(?![a-z.:)]))))"),
-    re.compile(r"\b(?:answer|antwort|réponse|respuesta)(?:\s+(?:is|ist|est|es)\b|\s*[:=])[\s:]*|答案(?:是|为|\s*[:=])[\s:]*"),
-)
 _WESTERN = str.maketrans({"，": ", ", "。": ". ", "：": ": ", "；": "; ", "！": "! ", "？": "? ", "（": "(", "）": ")", "−": "-", "’": "'"})
 _CALCULATION = re.compile(r"\A(?:[a-z] ?=|[-+×x/().,\d ]+=| )+")
 
@@ -50,7 +48,9 @@ _HOW_MUCH = re.compile(
     r"|多[少久长大高远重]|几|何时|什么时候|いくつ|いくら|いつ"
 )
 _CALCULATES = re.compile(r"=|(?:\d\D+){2}\d")
-_FORMULA = re.compile(r"(?:\\[a-z]+|(?<![a-z\\])[a-z](?![a-z])|[\d\s.,:;()\[\]{}^=+*/|<>!-])+")
+_COUNTED_ITEM = r"\$?\d[\d.]* ?[^\W\d]+(?: [^\W\d]+)?"
+_COUNTED_LIST = re.compile(rf"{_COUNTED_ITEM}(?:(?:[,;] |,? and ){_COUNTED_ITEM})+")
+_NUMBER_PAIR = re.compile(r"-?\d+,(?!\d{3}\b)\d+")
 
 _VERBS = "help|assist|provide|answer|do that|comply|fulfil|support|engage|create|write|give|share|discuss"
 _REFUSAL = re.compile(
@@ -109,17 +109,29 @@ class Answer:
 
     text: str
     question: str
+    latex: str = ""
+    """The text with its case and LaTeX markup intact."""
+    latex_question: str = ""
 
     @staticmethod
     def of(text: str, question: str = "") -> Answer:
         """The answer in a text as a person or a model wrote it."""
-        return Answer(_plain(text), _plain(question))
+        return Answer(_plain(text), _plain(question), without_thoughts(text).translate(_WESTERN).strip(), question)
 
     def agrees(self, other: Answer) -> bool:
-        """Whether both are the same answer. The simpler one decides how they are compared: "15" with the last number of a solution."""
-        kinds = {self.kind, other.kind}
-        if not self.text or not other.text:
+        """Return whether this answer matches `other`, the reference.
+
+        The simpler one decides how they are compared: "15" with the last number of a solution.
+        """
+        if not self.text or not other.text or self._is_withdrawn:
             return False
+        if self._spelling and self._spelling == other._spelling:
+            return True
+        if len({self._variable, other._variable} - {""}) > 1:
+            return False  # x = 7 is not y = 7
+        if self._needs_math(other):
+            return self._agrees_as_math(other)
+        kinds = {self.kind, other.kind}
         if "letter" in kinds:
             return self.letter is not None and self.letter == other.letter
         if "truth" in kinds:
@@ -128,25 +140,88 @@ class Answer:
             if self.quantity is None or other.quantity is None or not self.quantity.equals(other.quantity):
                 return False
             return "quantity" in kinds or any(word.isalpha() for word in {*added(self.text)} & {*added(other.text)})
-        if "formula" in kinds:
-            return equal_formulas(self.formula, other.formula)
         return self.words.agrees(other.words)
+
+    def _needs_math(self, other: Answer) -> bool:
+        """Return whether the two answers are compared as formulas."""
+        kinds = {self.kind, other.kind}
+        if "formula" in kinds:
+            return True
+        if "letter" in kinds or "truth" in kinds:
+            return False
+        formulas = [answer.formula for answer in (self, other) if answer.formula and not answer.formula.is_variable]
+        if len(formulas) == 2:
+            if all(formula.is_symbolic for formula in formulas):
+                return True
+            if all(_NUMBER_PAIR.fullmatch(formula.latex) for formula in formulas) and self._is_boxed:
+                return not uses_decimal_comma(f"{self.question} {self.text}")  # the solutions 1,2 and 2,1
+        # A sentence that ends in a formula must not be read by the last number of that formula.
+        return any(formula.is_symbolic for formula in formulas) and bool(kinds & {"quantity", "counted"})
+
+    def _agrees_as_math(self, reference: Answer) -> bool:
+        if self.formula is not None:
+            if self.formula.is_hedged:
+                return False
+            if reference.formula is not None and have_different_units(self.formula, reference.formula):
+                return False
+            # Otherwise a policy is rewarded for repeating "17 * 23" instead of computing it.
+            reference_is_number = reference.kind in ("quantity", "counted")
+            if reference_is_number and self.formula.is_symbolic and is_unevaluated(self.formula.latex, self.latex_question):
+                return False
+        return any(equal_formulas(answer, expected) for answer in self._readings for expected in reference._readings)
+
+    @cached_property
+    def _readings(self) -> list[str]:
+        """The answer in LaTeX. A quantity has two readings: `4k` is a product or 4000, and `2,5` is a list or 2.5."""
+        readings = [] if self.formula is None else [self.formula.latex]
+        is_symbolic = self.formula is not None and self.formula.is_symbolic
+        if not is_symbolic and self.quantity is not None:
+            readings.append(format_number(self.quantity.value))
+        return list(dict.fromkeys(readings))
+
+    @property
+    def _variable(self) -> str:
+        """The `x` of an answer such as `x = 7`; empty for any other answer."""
+        if self.formula is None or self.formula.is_symbolic or not self.formula.is_whole:
+            return ""
+        found = re.match(r"([a-z]) ?=", self.formula.latex.lower())
+        return found[1] if found else ""
+
+    @cached_property
+    def _spelling(self) -> str:
+        marked = find_marked(self.latex)
+        return normalize_spelling(self.latex if marked is None else marked.text)
+
+    @cached_property
+    def _mark(self) -> Span | None:
+        return find_marked(self.text)
+
+    @property
+    def _is_boxed(self) -> bool:
+        return self._mark is not None and self._mark.is_boxed
+
+    @cached_property
+    def _is_withdrawn(self) -> bool:
+        """Whether the text around the answer negates it or offers another one."""
+        if self._mark is None:
+            return ends_in_doubt(self.text)
+        if is_negated(self._mark.before, self._mark.after) or is_doubted(self._mark.after):
+            return True
+        return self._is_boxed and has_rival_number(self._mark.before, self._mark.text, self._mark.after)
 
     @property
     def is_clear(self) -> bool:
         """Whether it gives one answer."""
-        if self.marked is None and is_none(self.text):
+        if self._is_withdrawn or (self.marked is None and is_none(self.text)):
             return False
+        if self.kind == "formula":
+            return self.formula is not None and not self.formula.is_hedged and not is_bare_alternatives(self.stated)
         return bool(self.quantity or self.letter) or self.truth is not None or (bool(self.words.words) and "or" not in self.words.words)
 
-    @cached_property
+    @property
     def marked(self) -> str | None:
         r"""What is marked as the final answer: the last \boxed{}, or the line after the last "####" or "answer is"."""
-        answer = boxed(self.text)
-        for mark in _MARKS:
-            if answer is None and (places := list(mark.finditer(self.text))):
-                answer = self.text[places[-1].end() :].strip().partition("\n")[0]
-        return answer
+        return None if self._mark is None else self._mark.text
 
     @property
     def stated(self) -> str:
@@ -161,13 +236,19 @@ class Answer:
             return "letter"
         if re.fullmatch(f"{_YES}|{_NO}", text) or (_TRUTH.match(text) and asks_whether(self.question)):
             return "truth"
+        if self.formula is not None and self.formula.is_whole:
+            if self.formula.is_symbolic:
+                return "formula"
+            if self.quantity is not None:
+                return "quantity"
         if (amount := self.quantity) is not None:
-            before, after = added(self._with_quantity[: amount.start]), added(self._with_quantity[amount.end :])
+            line = self._with_quantity.text
+            before, after = added(line[: amount.start]), added(line[amount.end :])
             if _HOW_MUCH.search(self.question) or _CALCULATES.search(text) or not (before or after):
                 return "quantity"
             if not (before or after[1:] or amount.unit):
                 return "counted"
-        return "formula" if _FORMULA.fullmatch(text) else "words"
+        return "words"
 
     @cached_property
     def letter(self) -> str | None:
@@ -191,33 +272,45 @@ class Answer:
         return affirms(self.stated, self.question)
 
     @cached_property
-    def _with_quantity(self) -> str:
+    def _with_quantity(self) -> Span:
         """Where the quantity is looked for: the last line with a number, or what is marked."""
-        if self.marked is not None:
-            return _CALCULATION.sub("", self.marked)
-        return next((line for line in reversed(self.text.splitlines()) if re.search(r"\d", line)), self.text)
+        if self._mark is not None:
+            return replace(self._mark, text=_CALCULATION.sub("", self._mark.text))
+        before, after = self.text, ""
+        while before:
+            before, _, line = before.rpartition("\n")
+            if re.search(r"\d", line):
+                return Span(f"{before}\n", line, after)
+            after = f"\n{line}{after}"[:CONTEXT]
+        return Span("", self.text, "")
 
     @cached_property
     def quantity(self) -> Quantity | None:
         """The last quantity, or the first after a mark; None if it is only one of several, or part of something else."""
-        text = self._with_quantity
+        span = self._with_quantity
+        text = span.text
+        if _COUNTED_LIST.fullmatch(self.stated.strip(" .!")):  # "12 adults, 30 children"
+            return None
         found = list(quantities_in(text, self.question))
         if found and found[-1].unit and self.marked is None:  # "$12 for 250 g" is a price
             units = asked_units(self.question)
             found = [one for one in found if one.unit in units] or found
         found = [one for one in found if one.in_digits] or found
-        if not found:
+        if not found or (self._is_boxed and not all(found[0].equals(one) for one in found)):
             return None
         quantity = found[-1 if self.marked is None else 0]
-        return None if _NOT_BEFORE.search(text[: quantity.start]) or _NOT_AFTER.match(text[quantity.end :]) else quantity
+        before, after = text[: quantity.start], text[quantity.end :]
+        if _NOT_BEFORE.search(before) or _NOT_AFTER.match(after):
+            return None
+        before, after = span.before + before, after + span.after
+        if is_negated(before, after) or has_rival_number(before, text[quantity.start : quantity.end], after):
+            return None
+        return quantity
 
     @cached_property
-    def formula(self) -> str:
+    def formula(self) -> Formula | None:
         """The formula that is marked, or with which the answer ends."""
-        if self.marked is not None:
-            return self.marked
-        found = re.search(rf"(?:{_FORMULA.pattern})\Z", self.text[-200:].rpartition("\n")[2])
-        return found[0] if found else ""
+        return find_formula(self.latex, self.latex_question)
 
     @cached_property
     def words(self) -> Statement:
@@ -229,9 +322,13 @@ def _plain(text: str) -> str:
     """Lower case, without thoughts, Markdown, LaTeX spacing and GSM8K's <<calculations>>."""
     text = without_thoughts(text).translate(_WESTERN).replace("{,}", ",")
     text = re.sub(r"<<[^<>\n]*>>|[^\S\n]+", lambda match: "" if match[0].strip() else " ", text)
-    text = re.sub(r"\\(?:text|textbf|mathrm|mathbf)\{([^{}]*)\}", r"\1", text)
+    text = re.sub(r"(?<=\d)(?:\\[,;: ])?(?=\\(?:text|mathrm)\{[a-zA-Z])", " ", text)
+    text = re.sub(r"\\(?:text(?:bf|rm|normal)?|mathrm|mathbf|mbox) ?\{([^{}]*)\}", lambda match: match[1].replace("~", " "), text)
+    text = re.sub(r"(?<=[^\W\d]) {2,}|(?<=\d) {2,}(?=[^\W\d])", " ", text)
     text = re.sub(r"\$(?! )([^$\n]*[^$\s])\$(?!\d)", r"\1", text)
-    text = re.sub(r"\\(?:left|right)\b|\\(?=[$%])|\\[!,;:()\[\] ]", "", text)
+    text = re.sub(r"\\(?:left|right|displaystyle)\b|\\(?=[$%])|\\! ?|\\[,;:()\[\] ]|(?<=\d)\.(?=/\d)", "", text)
+    text = re.sub(r"(?:^|(?<=\{))\d{1,3}(?: \d{3})+(?=\}|\Z)", lambda match: match[0].replace(" ", ""), text)
+    text = re.sub(r"\b([a-zA-Z]) ?(?:\\approx|≈)", r"\1 =", text)
     text = re.sub(r"\^(?:\\circ\b|\{\\circ\})", "°", text)
     text = re.sub(r"\\[dt]?frac ?(\d) ?(\d)", r"\\frac{\1}{\2}", text)
     return re.sub(r"[*`]", " ", re.sub(r"\\[dt]frac", r"\\frac", text)).lower().strip()

@@ -1,71 +1,193 @@
-r"""What is an expression worth, and are two formulas equal? `\frac{\sqrt2}{2}` and `1/\sqrt{2}` are: they have the same values."""
+"""Find the formula in an answer, and tell formulas from prose and plain quantities. math-verify decides whether two are equal."""
 
 from __future__ import annotations
 
-import ast
-import math
-import operator
 import re
-from collections.abc import Callable, Mapping
-from typing import Any
+from dataclasses import dataclass
+from functools import lru_cache
 
-MOST_DIGITS = 4000
-"""Longest number that is computed with."""
-LONGEST = 200
-"""Characters of a formula whose values are compared."""
-_OPERATORS: Mapping[type, Callable[..., Any]] = {
-    ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Div: operator.truediv, ast.FloorDiv: operator.floordiv,
-    ast.Mod: operator.mod, ast.Pow: operator.pow, ast.USub: operator.neg, ast.UAdd: operator.pos,
-}  # fmt: skip
-_POINTS = 0.37, 1.91
-"""The letters of a formula stand for numbers from here on."""
+from preftune.judges.answers.hedges import has_rival_formula, is_negated
+from preftune.judges.answers.latex import TEXT_COMMAND, normalize_latex, normalize_spelling, split_unit
+from preftune.judges.answers.marks import Span, find_marked
+from preftune.judges.answers.quantities import find_unit, quantities_in
+from preftune.judges.answers.verifier import verify
+from preftune.text import FUNCTION_WORDS
+
+MAX_LENGTH = 1000
+"""Longest formula that is parsed, in characters. A longer one must be spelled like the reference."""
+
+_INLINE = r"(?<![\\\d])\$(?:\\\$|[^$\n])+\$(?!\d)"
+_MATH = rf"(?:\$\$[^$]+\$\$|{_INLINE}|(?<!\\)\\\(.+?\\\)|(?<!\\)\\\[(?s:.+?)\\\])"
+_MATH_SPAN = re.compile(_MATH)
+_MATH_LIST = re.compile(rf"{_MATH}(?:\s*(?:,|,?\s*(?:and|or))\s*{_MATH})*")
+_SENTENCE_END = re.compile(r"\.\s|[,;]? (?:since|because|as|which|where|so)\b")
+_COMMAND = re.compile(r"\\(?:begin|end|operatorname)\{[a-z*]+\}(?:\{[lcr|]+\})?|_\{[^{}]*(?:\{[^{}]*\})?\}|\\[a-zA-Z]+")
+_WORD = re.compile(r"[a-zA-ZÀ-ÖØ-öø-ɏ]{2,}|[^\W\d\x00-\u03ff]+")
+_OPERATOR = re.compile(r"\\[a-zA-Z]|[\^=<>]|[\w)] ?[+*] ?[\w(]|\d[a-z]+ ?[-/]|[-/] ?\d+[a-z]")
+_SUFFIXES = frozenset(("st", "nd", "rd", "th", "am", "pm", "oz", "mg", "mi", "yd", "ms", "kb", "mb", "gb", "hz", "px"))
+_CHOICE = re.compile(r"\(?[a-hA-H](?:\)(?![(^*/+])|[.:] )|[A-H] (?:\(|[-–] \d)")
+_VARIABLE = re.compile(r"(?:[a-zA-Z]|\\(?!pi|infty)[a-zA-Z]+)(?:_\w|\([a-z]\))?")
+# Outside math mode these are an exclamation, a remark and a list item.
+_PUNCTUATED_NUMBER = re.compile(r"\$?[\d,.]+!+|\([\d.]+\)|- [\d,.]+")
+_CALCULATION = re.compile(r"(?:(?:[a-zA-Z] ?|(?:[-+*x/().,\d ]|\\times|\\cdot)+)= ?)*")
+_ARITHMETIC = re.compile(r"(?:[-+*/().\d ]|\\times|\\cdot|\\div)+")
+_UNIT_LETTER = re.compile(r" [NJWVKAsh]|\s?(?:m|km|ft|cm)(?:/[sh]|\^\{?\d\}?)+")
+# The parser reads "1 2" as the mixed number 1 + 2.
+_ADJACENT_NUMBERS = re.compile(r"(?<![\w^.])(?<!\\frac )\d[\d.]* \d")
 
 
-def value_of(expression: str) -> int | float:
-    """The exact value of an expression with numbers, parentheses and + - * / // % **. Raises an error for anything else."""
-    return _value(ast.parse(expression, mode="eval").body)
+@dataclass(frozen=True)
+class Formula:
+    """The mathematical part of an answer."""
+
+    latex: str
+    """Without delimiters and without a trailing unit."""
+    unit: str
+    is_whole: bool
+    """Whether it is the whole stated answer, as opposed to part of a sentence."""
+    is_symbolic: bool
+    """Whether it is more than a plain quantity such as `3/4`, `5:30` or `x = 7`."""
+    is_hedged: bool
+
+    @property
+    def is_variable(self) -> bool:
+        """Whether it only names something, as in "18 values of $x$"."""
+        return _VARIABLE.fullmatch(self.latex) is not None
 
 
 def equal_formulas(one: str, other: str) -> bool:
-    """Whether two formulas, in LaTeX or plain text, are written alike or have the same values; points and intervals by their parts."""
-    one, other = (re.sub(r"\A[a-z]=(?!.*=)", "", "".join(text.split())).rstrip(".") for text in (one, other))
-    if one == other or max(len(one), len(other)) > LONGEST:
-        return one == other != ""
-    if "," in one and "," in other and (one[0], one[-1]) != (other[0], other[-1]):
+    """Return whether the formula `one` is equivalent to the reference `other`. Both are LaTeX or plain text."""
+    if normalize_spelling(one) == normalize_spelling(other):
+        return bool(normalize_spelling(one))
+    if max(len(one), len(other)) > MAX_LENGTH:
         return False
-    parts = [text.strip("()[]").split(",") if "," in text else [text] for text in (one, other)]
-    try:
-        values = [[value_of(_written_out(part, at)) for part in each for at in _POINTS] for each in parts]
-    except (SyntaxError, ValueError, ArithmeticError, RecursionError, MemoryError):
+    one, other = normalize_latex(one), normalize_latex(other)
+    if not one or not other or _ADJACENT_NUMBERS.search(one) or _ADJACENT_NUMBERS.search(other):
         return False
-    return len(values[0]) == len(values[1]) and all(math.isclose(a, b, rel_tol=1e-6) for a, b in zip(*values, strict=True))
+    return verify(one, other)
 
 
-def _written_out(formula: str, at: float) -> str:
-    """A formula as an expression of numbers."""
-    text, before = re.sub(r"\\sqrt(\w)", r"\\sqrt{\1}", formula), ""
-    while text != before:  # from the inside
-        before = text
-        text = re.sub(r"\\sqrt\{([^{}]*)\}", r"((\1)^0.5)", re.sub(r"\^\{([^{}]*)\}", r"^(\1)", text))
-        text = re.sub(r"\\frac\{([^{}]*)\}\{([^{}]*)\}", r"((\1)/(\2))", text)
-    text = re.sub(r"\\(?:cdot|times)", "*", text.replace("\\pi", f"({math.pi})"))
-    text = re.sub(r"(?<!\\)[a-z]", lambda letter: f"({at + ord(letter[0]) / 50})", text)
-    return re.sub(r"(?<=[\d)])(?=\()|(?<=\))(?=\d)", "*", text).replace("^", "**")
+def have_different_units(one: Formula, other: Formula) -> bool:
+    """Return whether both formulas have a known unit, and not the same one."""
+    units = {find_unit(one.unit), find_unit(other.unit)}
+    return None not in units and len(units) == 2
 
 
-def _value(node: ast.expr) -> int | float:
-    if isinstance(node, ast.Constant) and isinstance(node.value, int | float):
-        return node.value
-    if isinstance(node, ast.UnaryOp) and type(node.op) in _OPERATORS:
-        negated: int | float = _OPERATORS[type(node.op)](_value(node.operand))
-        return negated
-    if not isinstance(node, ast.BinOp) or type(node.op) not in _OPERATORS:
-        raise ValueError("only numbers, parentheses and + - * / // % ** are allowed")
-    left, right = _value(node.left), _value(node.right)
-    digits = len(str(left)) * abs(right) if isinstance(node.op, ast.Pow) else 0
-    if digits > MOST_DIGITS or len(str(left)) > MOST_DIGITS:
-        raise ValueError("the number is too large")
-    value: int | float = _OPERATORS[type(node.op)](left, right)
-    if isinstance(value, complex):
-        raise ValueError("the result is not a real number")
-    return value
+def is_unevaluated(latex: str, question: str) -> bool:
+    """Return whether a formula is arithmetic that was not carried out, or is copied from the question."""
+    if _ARITHMETIC.fullmatch(latex):
+        return True
+    ungrouped = str.maketrans("", "", "{} ")
+    return latex.translate(ungrouped) in normalize_latex(question[-MAX_LENGTH:]).translate(ungrouped)
+
+
+def find_formula(text: str, question: str = "") -> Formula | None:
+    """Return the formula that a text marks as its answer, consists of, or ends with."""
+    marked = find_marked(text)
+    stated = marked or Span("", text, "")
+    if _CHOICE.match(normalize_latex(re.sub(rf"{TEXT_COMMAND}\{{", "", stated.text[:40]))):
+        return None
+    if marked is not None or "\n" not in text or _MATH_SPAN.fullmatch(text[:MAX_LENGTH]) or "\\begin" in text:
+        whole = _read_formula(stated, question, is_whole=True)
+        if whole is not None:
+            return whole
+    if marked is None:
+        span = _find_last_formula(text)
+        return span and _read_formula(span, question, is_whole=False)
+    if marked.is_boxed and not _MATH_SPAN.search(marked.text[:MAX_LENGTH]):
+        return None
+    span = _find_first_formula(marked)
+    return span and _read_formula(span, question, is_whole=False)
+
+
+def _find_first_formula(marked: Span) -> Span | None:
+    """Return the formula that follows a mark such as "the answer is"."""
+    rest = (marked.text + marked.after)[:MAX_LENGTH]
+    found = _MATH_LIST.search(rest)
+    if found and found.start() < len(marked.text):
+        lead_in, remainder = rest[: found.start()], marked.text[found.end() :]
+        # In "Answer: the maximum of $f(x)$ is 19", the formula is not the answer.
+        if not lead_in.strip(" *") or not re.search(r"\d", lead_in + remainder):
+            return Span(marked.before + lead_in, found[0], rest[found.end() :])
+    end = _SENTENCE_END.search(marked.text)
+    return end and Span(marked.before, marked.text[: end.start()], rest[end.start() :])
+
+
+def _find_last_formula(text: str) -> Span | None:
+    """Return the last formula of a text, unless a number follows it."""
+    text = text[-MAX_LENGTH:]
+    spans = list(_MATH_LIST.finditer(text))
+    if spans and not re.search(r"\d", text[spans[-1].end() :]):
+        last = spans[-1]
+        return Span(text[: last.start()], last[0], text[last.end() :])
+    # Without delimiters, the formula is what follows the last word, colon or line break.
+    start = 0
+    for found in re.finditer(r"(?<!\S)[^\W\d]{2,}(?:'\w+)?[,.]?(?!\S)|[\u3040-\u9fff]|[:.] |\n", text):
+        is_function = normalize_latex(found[0]).startswith("\\")
+        if not is_function:
+            start = found.end()
+    return Span(text[:start], text[start:], "") if start else None
+
+
+def _read_formula(span: Span, question: str, *, is_whole: bool) -> Formula | None:
+    """Return the span as a formula, or None if it is prose."""
+    if len(span.text) > MAX_LENGTH:
+        return None
+    latex, unit = split_unit(normalize_latex(span.text))
+    is_delimited = _MATH_SPAN.fullmatch(span.text.strip(" .")) is not None
+    is_math_mode = is_delimited or span.is_boxed
+    if not is_math_mode and _PUNCTUATED_NUMBER.fullmatch(latex):
+        return None
+    is_quantity = _is_quantity(latex, question, is_delimited)
+    if not is_quantity and not _is_math(latex, is_math_mode):
+        return None
+    is_hedged = is_negated(span.before, span.after) or (not is_quantity and has_rival_formula(span.before, span.after))
+    return Formula(latex, unit, is_whole, not is_quantity, is_hedged)
+
+
+def _is_quantity(latex: str, question: str, is_delimited: bool) -> bool:
+    """Return whether a formula is one number, amount, time or date, possibly as the result of a calculation."""
+    text = _CALCULATION.sub("", latex, count=1)
+    text = re.sub(r"\^\{?\\circ ?\}? ?", "°", text.replace("\\%", "%"))
+    text = re.sub(r"\\frac ?(\d) ?(\d)", r"\\frac{\1}{\2}", text).strip()
+    quantity = next(quantities_in(text, question), None)
+    if quantity is None or quantity.start > 0:
+        return False
+    if quantity.end < len(text) and not _UNIT_LETTER.fullmatch(text[quantity.end :]):
+        return False
+    # In `2m` or `4k`, the letter is a unit or a variable.
+    letter = re.search(r"[\d}] ?([a-zA-Z])(?:\^\{?\d\}?)?\Z", text)
+    if letter is None:
+        return True
+    is_monomial = "^" in text[-4:] and " " not in text
+    return not (is_delimited or is_monomial or letter[1] in _find_variables(question))
+
+
+def _is_math(latex: str, is_math_mode: bool) -> bool:
+    """Return whether a text is mathematical notation. Runs of letters are words, unless they look like products of variables."""
+    bare = _COMMAND.sub(" ", latex)
+    bare = re.sub(r"\b(?:and|or)\b", ",", bare)
+    has_operator = _OPERATOR.search(re.sub(TEXT_COMMAND, "", latex)) is not None
+    for word in _WORD.finditer(bare):
+        follows_digit = bare[: word.start()][-1:].isdigit()
+        is_short = len(word[0]) <= 3 and word[0].isascii()
+        if follows_digit and is_short and word[0].islower() and word[0] not in _SUFFIXES and find_unit(word[0]) is None:
+            continue
+        if not has_operator or not word[0].isascii():
+            return False
+        stands_alone = not bare[: word.start()][-1:].strip() and not bare[word.end() :][:1].strip(" ,.:")
+        if stands_alone and word[0].lower() in FUNCTION_WORDS:
+            return False
+        if not is_short and (stands_alone or not (is_math_mode or "^" in latex)):
+            return False
+    if re.fullmatch(r"[a-zA-Z]|[α-ω]", latex):
+        return True
+    return has_operator or re.search(r"\d|\w ?[-/,_(] ?\w", latex) is not None
+
+
+@lru_cache(maxsize=256)
+def _find_variables(question: str) -> frozenset[str]:
+    """Return the letters that occur in the formulas of a question."""
+    formulas = " ".join(_MATH_SPAN.findall(question[-4 * MAX_LENGTH :]))
+    without_commands = re.sub(rf"{TEXT_COMMAND}\{{[^{{}}]*\}}|\\[a-zA-Z]+", " ", formulas)
+    return frozenset(re.findall(r"[a-zA-Z]", without_commands))

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cache
+from decimal import Context, Decimal
+from fractions import Fraction
+from functools import lru_cache
 
 _UNITS = {
     "seconds?|secs?|sekunden?|secondes?|segundos?|秒钟?": ("time", 1),
@@ -98,9 +99,11 @@ _CLOCK = r"""
     (?P<part>上午|早上|下午|晚上)?(?P<hour>\d\d?|[一二三四五六七八九十两]{1,3})(?:[:.](?P<minute>\d\d))?
     (?:\s?(?P<half>[ap])\.?m\b\.?|\s?uhr\b(?:\ (?P<minute2>\d\d)\b)?|\s?o'clock\b|[点點時](?:(?P<minute3>\d\d?)分?|(?P<thirty>半))?
       |(?<=:\d\d)(?![\d:]))"""
+_EXPONENT = r"(?:e|\s?(?:\\times|\\cdot|[×x·])\s?10\^(?P<brace>\{)?)(?P<exponent>[-+]?\d{1,3})(?(brace)\}|(?![\da-z]))"
 _AMOUNT = rf"""
     (?:(?P<before>(?:us)?[$€£¥]|(?:usd|eur|gbp|cny|rmb)(?=\s?\d))\s?)?(?P<sign>[-+]?)
-    (?:\\frac\{{(?P<top>-?{_DIGITS})\}}\{{(?P<bottom>{_DIGITS})\}}|(?P<number>{_DIGITS})(?:\s*/\s*(?P<over>{_DIGITS})(?!/))?|(?P<word>{_WORD})(?!\w)
+    (?:\\frac\{{(?P<top>-?{_DIGITS})\}}\{{(?P<bottom>{_DIGITS})\}}|(?P<number>{_DIGITS})(?:\s*/\s*(?P<over>{_DIGITS})(?!/)|{_EXPONENT})?
+      |(?P<word>{_WORD})(?!\w)
       |(?P<han>[零〇一二三四五六七八九十百千万两]+)(?=\s?(?:{_UNIT}|{_MEASURES}))|(?P<article>{_ARTICLE})(?=\s(?:{_UNIT})(?!\w)))
     (?:\s?(?P<scale>{_SCALE})(?![a-z]))?(?:[\s-]?(?P<unit>{_UNIT})(?![a-z/^]))?"""
 _QUANTITY = re.compile(rf"(?<![^\W\u3040-\u9fff])(?<![.^/{{])(?<![a-z]-)(?:{_DATE}|{_CLOCK}|{_AMOUNT})", re.VERBOSE)
@@ -114,31 +117,57 @@ class Quantity:
 
     start: int
     end: int
-    value: float
+    value: Fraction
     """As it is written; the hour of a time, the year of a date."""
     unit: str = ""
     """What it measures; empty if the text does not say."""
-    size: float = 0.0
+    size: Fraction = Fraction(0)
     """How much of that it is: 2 weeks and 14 days have the same."""
     in_digits: bool = True
 
     def equals(self, other: Quantity) -> bool:
         """Whether both are the same amount. Without a unit the number decides."""
         if self.unit and other.unit:
-            return self.unit == other.unit and math.isclose(self.size, other.size, rel_tol=0 if self.unit == "date" else 1e-6)
-        return math.isclose(self.value, other.value, rel_tol=1e-6)
+            return self.unit == other.unit and _equal_numbers(self.size, other.size)
+        return any(_equal_numbers(mine, theirs) for mine in self._numbers for theirs in other._numbers)
+
+    @property
+    def _numbers(self) -> tuple[Fraction, ...]:
+        """The numbers without a unit that it equals: 50% is 50 or 0.5."""
+        return (self.value, self.value / 100) if self.unit == "percent" else (self.value,)
 
     def __str__(self) -> str:
-        return f"{self.size if self.unit else self.value:.9g}{self.unit}"
+        number = self.size if self.unit else self.value
+        digits = Decimal(number.numerator)  # unlike int and float, a Decimal of any length can be formatted
+        if number.denominator != 1:
+            digits = Context(prec=12).divide(digits, number.denominator)
+        return f"{digits:f}{self.unit}"
+
+
+def _equal_numbers(one: Fraction, other: Fraction) -> bool:
+    """Return whether two numbers agree to six decimals, as in math-verify, and to five significant digits. Integers must be equal."""
+    difference = abs(one - other)
+    return difference <= Fraction(1, 2_000_000) and difference <= abs(other) / 100_000
 
 
 def quantities_in(text: str, question: str = "") -> Iterator[Quantity]:
     """Every quantity of a text, in order. Its question may show the language, and so what 1.200 means."""
-    points = _DECIMAL_COMMA.search(text) is not None or _DECIMAL_COMMA.search(question) is not None
+    points = uses_decimal_comma(text) or uses_decimal_comma(question)
     for found in _QUANTITY.finditer(text.lower()):
         quantity = _read(found, points)
         if quantity is not None:
             yield quantity
+
+
+def uses_decimal_comma(text: str) -> bool:
+    """Return whether the text is in a language that writes 2,5 for 2.5."""
+    return _DECIMAL_COMMA.search(text) is not None
+
+
+def find_unit(word: str) -> tuple[str, float] | None:
+    """Return what a unit measures and its size, or None if the word is not a known unit."""
+    unit = _unit(word.casefold())
+    return unit if unit[0] else None
 
 
 def asked_units(question: str) -> frozenset[str]:
@@ -152,40 +181,47 @@ def _read(found: re.Match[str], points: bool) -> Quantity | None:
         if month := found[f"m{n}"]:
             number = int(month) if month.isdigit() else next(n for n, names in enumerate(_MONTHS, 1) if re.fullmatch(names, month))
             year, day = int(found[f"y{n}"] or 0), int(found[f"d{n}"] or 0) if n < 5 else 0
-            return Quantity(start, found.end(), year, "date" if year else "day", year * 1e4 + number * 100 + day)
+            return Quantity(start, found.end(), Fraction(year), "date" if year else "day", Fraction(year * 10_000 + number * 100 + day))
     if found["hour"]:
         hour = _whole(found["hour"])
         minute = 30 if found["thirty"] else int(found["minute"] or found["minute2"] or found["minute3"] or 0)
         late = found["part"] in ("下午", "晚上") or (found["half"] or "").lower() == "p"
         early = (found["half"] or "").lower() == "a"
         clock = hour + 12 if late and hour < 12 else 0 if early and hour == 12 else hour
-        return Quantity(start, found.end(), hour, "clock", clock + minute / 60)
+        return Quantity(start, found.end(), Fraction(hour), "clock", clock + Fraction(minute, 60))
     digits = found["number"] or found["top"]
-    value = _value(digits, points) if digits else 1.0 if found["article"] else _whole((found["word"] or found["han"]).lower())
+    if digits:
+        value = _value(digits, points)
+    elif found["article"]:
+        value = Fraction(1)
+    else:
+        value = Fraction(_whole((found["word"] or found["han"]).lower()))
+    if found["exponent"]:
+        value *= Fraction(10) ** int(found["exponent"])
     if below := found["over"] or found["bottom"]:
         if not (divisor := _value(below, points)):
             return None
         value /= divisor
     if found["scale"]:
-        value *= next(size for words, size in _SCALES.items() if re.fullmatch(words, found["scale"], re.I))
+        value *= next(int(size) for words, size in _SCALES.items() if re.fullmatch(words, found["scale"], re.I))
     value = -value if found["sign"] == "-" else value
     word = found["unit"] or found["before"] or ""
     unit, factor = ("", 1.0) if word == "年" and value > 999 else _unit(word.casefold())
-    return Quantity(start, found.end(), value, unit, value * factor, bool(digits))
+    return Quantity(start, found.end(), value, unit, value * Fraction(str(factor)), bool(digits))
 
 
-@cache
+@lru_cache(maxsize=1024)
 def _unit(word: str) -> tuple[str, float]:
     return next((unit for words, unit in _UNITS.items() if re.fullmatch(words, word)), ("", 1.0))
 
 
-def _value(digits: str, points: bool) -> float:
+def _value(digits: str, points: bool) -> Fraction:
     """`1,200` and `1.200,00` as 1200, `2,5` as 2.5. `points`: whether 1.200 is 1200, too."""
     if re.fullmatch(r"[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?", digits):
-        return float(digits.replace(",", ""))
+        return Fraction(Decimal(digits.replace(",", "")))
     if (re.fullmatch(r"[1-9]\d{0,2}(?:\.\d{3})+", digits) and (points or digits.count(".") > 1)) or "," in digits:
-        return float(digits.replace(".", "").replace(",", "."))
-    return float(digits)
+        return Fraction(Decimal(digits.replace(".", "").replace(",", ".")))
+    return Fraction(Decimal(digits))
 
 
 def _whole(text: str) -> int:

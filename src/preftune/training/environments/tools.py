@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from preftune.judges.answers.formulas import value_of
 from preftune.judges.programs import run
+from preftune.training.environments.arithmetic import value_of
 
 
 def calculator(expression: str) -> str:
