@@ -250,8 +250,10 @@ def test_public_functions_of_losses_have_docstrings(path: Path) -> None:
 
 # --- only models/cpu/ holds compiled code and rewritten classes ------------------------------------------------------------------------
 
-SANDBOX = SOURCE / "judges" / "sandbox.py"
-"""It runs programs that a model wrote, in a process that has given up files, network and other processes before."""
+SANDBOX = SOURCE / "judges" / "sandbox"
+SECCOMP = SANDBOX / "limits.py"
+RUN_PROGRAMS = (SANDBOX / "answer.py", SANDBOX / "testing.py")
+"""They run programs and their tests, in processes that have given up files, network and other processes before."""
 COMPILERS = {"numba", "llvmlite", "ctypes"}
 
 
@@ -265,7 +267,7 @@ def machinery(module: ast.Module) -> list[str]:
 
 
 def test_only_cpu_compiles_and_rewrites_classes() -> None:
-    assert {short(path): lines for path in FILES if "cpu" not in path.parts and path != SANDBOX and (lines := machinery(tree(path)))} == {}
+    assert {short(path): lines for path in FILES if "cpu" not in path.parts and path != SECCOMP and (lines := machinery(tree(path)))} == {}
 
 
 @pytest.mark.parametrize("line", ["import ctypes", "from numba import njit", "def f():\n    import llvmlite.ir", "x.__class__ = Faster"])
@@ -330,7 +332,8 @@ def unsafe(module: ast.Module) -> list[str]:
 
 
 def test_no_pickle_and_no_remote_code() -> None:
-    assert {short(path): lines for path in FILES if path != SANDBOX and (lines := unsafe(tree(path)))} == {}
+    assert {short(path): lines for path in FILES if path not in RUN_PROGRAMS and (lines := unsafe(tree(path)))} == {}
+    assert {line.rpartition(" ")[2] for path in RUN_PROGRAMS for line in unsafe(tree(path))} == {"exec"}
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from preftune.judges.completion import reasons_of
 from preftune.judges.endpoint import Endpoint
 from preftune.judges.functions import ListFunction, columns_of
 from preftune.judges.principles.keeps import Keeps, open_principles
+from preftune.judges.programs import CheckedTests
 from preftune.judges.reward_server import RewardServer
 from preftune.judges.rules import RULES, find, is_rule
 from preftune.language import t
@@ -111,6 +112,13 @@ def endpoints(judge: Judge) -> list[Endpoint]:
     return [part for part in parts_of(judge) if isinstance(part, Endpoint)]
 
 
+def check_records(judge: Judge, examples: Sequence[Example]) -> None:
+    """Raise UserError for a record that the judge cannot use, before any response is sampled or scored."""
+    for part in parts_of(judge):
+        if isinstance(part, CheckedTests):
+            part.check(examples)
+
+
 def open_judge(
     config: JudgeConfig,
     *,
@@ -159,7 +167,8 @@ def _part(part: PartConfig, how: Mapping[str, Any]) -> Opened:
     if is_rule(part.use):
         rule = find(part.use, part.options)
         facts: dict[str, Any] = {"rule": part.use, "options": part.options, "code": rule.code}
-        return Opened(rule.judge, without_secrets(facts))
+        judge = CheckedTests(rule.judge, part.options) if part.use == "passes_tests" else rule.judge
+        return Opened(judge, without_secrets(facts))
     if part.options:
         raise UserError("`options` are for rules, but this is a model", where=part.use, fix="Remove `options`.")
     source, how = load.locate(part.use), {**how, "label": part.label}
@@ -220,6 +229,7 @@ def score(
     `meta`, under `scores`; those of a solution's steps, by a process reward model, under `step_scores`.
     """
     missing = [i for i in range(len(examples)) if str(i) not in journal.done]
+    check_records(judge, [examples[i] for i in missing])
     on_done(len(examples) - len(missing))
     asked = endpoints(judge)
     for function in functions(judge):

@@ -20,7 +20,7 @@ from preftune.data.packing.images import PromptImages, files_hash, images_of
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.judges.functions import DIALOGUE, TOKEN_IDS, columns_of
-from preftune.judges.judge import ask, open_judge
+from preftune.judges.judge import ask, check_records, open_judge
 from preftune.judges.rules import is_rule
 from preftune.language import listed, t
 from preftune.methods import SFT, Method, PolicyGradient
@@ -85,7 +85,7 @@ class OnlineRun(PreparedRun):
         self.compute = compute_dtype(config.precision, world.device)
         about_prompts = self.choose_prompts()
         tried = answered(self.prompts[0], self.tokenizer, self.environment, config.max_length - config.rollout.max_new_tokens)
-        self.judges = open_judges(config, self.compute, world.device, tried, columns_of((*self.prompts, *self.held_out)))
+        self.judges = open_judges(config, self.compute, world.device, tried, [*self.prompts, *self.held_out])
         pretraining, text_hashes = read_pretraining(config, self.source, self.tokenizer) if config.pretraining else (None, {})
         seen = [images_of(self.tokenizer.encode_prompt(example.prompt, example.tools)) for example in (*self.prompts, *self.held_out)]
         require_whole_images(config, seen)
@@ -196,17 +196,19 @@ def fitting(prompts: list[Example], tokenizer: ChatTokenizer, config: OnlineConf
     return short, [what + "."]
 
 
-def open_judges(config: OnlineConfig, compute: torch.dtype, device: torch.device, answered: Example, columns: set[str]) -> Judges:
-    """The judges; each has scored the `answered` prompt once. `columns` are those of the data."""
+def open_judges(config: OnlineConfig, compute: torch.dtype, device: torch.device, answered: Example, prompts: Sequence[Example]) -> Judges:
+    """The judges; each has checked all `prompts`, and has scored the `answered` prompt once."""
     sizes = {"max_length": config.max_length, "tokens_per_microbatch": config.tokens_per_microbatch}
     opened = lambda one: open_judge(one, compute=compute, device=device, **sizes, any_length=True)
     weights = config.judge.weights if config.constraint is None else {**config.judge.weights, config.constraint.part: 0.0}
     judge = opened(config.judge.model_copy(update={"weights": weights}))  # the cost isn't part of the score in the metrics
     part = lambda dense: JudgeConfig.model_validate({"use": dense.use, "options": dense.options, "endpoint": dense.endpoint})
     judges = Judges(judge, {name: opened(part(one)) for name, one in config.dense.items()}, opened(config.gold) if config.gold else None)
+    columns = columns_of(prompts)
     for function in judges.functions:
         function.columns |= columns
     for one in judges.everyone:
+        check_records(one.judge, prompts)
         ask(one.judge, [answered])
     return judges
 

@@ -14,7 +14,7 @@ from preftune.data.held_out import read_splits
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.judge import Opened, ask, inputs, open_judge
+from preftune.judges.judge import Opened, ask, check_records, inputs, open_judge
 from preftune.language import listed, t
 from preftune.methods import Method
 from preftune.methods.rounds import RoundsConfig
@@ -48,7 +48,7 @@ class RoundsRun(PreparedRun):
             self.config = config = config.model_copy(update={"data": config.data.model_copy(update={"template": "none"})})
         require_room([*self.prompts, *self.held_out], self.tokenizer, config.max_length, window_of(self.source, config.rollout.engine))
         self.compute = compute_dtype(config.precision, world.device)
-        self.judge = working_judge(config, self.compute, world.device, self.prompts[0])
+        self.judge = working_judge(config, self.compute, world.device, [*self.prompts, *self.held_out])
         self.notices = [*notices, *self.judge.notices]
         self.example = prompt_as_read(self.tokenizer, self.prompts[0])
         self.learns_from = splits.train.examples
@@ -101,9 +101,10 @@ def require_room(prompts: Sequence[Example], tokenizer: ChatTokenizer, max_lengt
             raise UserError(what, where=example.where, fix="Raise it, or leave the prompt out.")
 
 
-def working_judge(config: RoundsConfig, compute: torch.dtype, device: torch.device, prompt: Example) -> Opened:
-    """The judge, which has scored a response to `prompt`."""
+def working_judge(config: RoundsConfig, compute: torch.dtype, device: torch.device, prompts: Sequence[Example]) -> Opened:
+    """The judge, which has checked all `prompts` and scored a response to the first."""
     sizes = {"max_length": config.max_length, "tokens_per_microbatch": config.tokens_per_microbatch}
     judge = open_judge(config.judge, compute=compute, device=device, **sizes, any_length=True)
-    ask(judge.judge, [replace(prompt, responses=(Response("I do not know."),))])
+    check_records(judge.judge, prompts)
+    ask(judge.judge, [replace(prompts[0], responses=(Response("I do not know."),))])
     return judge

@@ -1,0 +1,29 @@
+"""Finds the program in a response."""
+
+from __future__ import annotations
+
+import re
+
+from preftune.judges.completion import end_of_thoughts
+
+_FENCED = re.compile(r"```(?:python3?|py)?[ \t]*\r?\n(.*?)(?:\n```|\Z)", re.DOTALL)
+
+
+def program_in(text: str) -> str:
+    """Return the last code block that defines something, or else the last block, or else the whole answer."""
+    answer = text[end_of_thoughts(text) :]
+    blocks = _FENCED.findall(answer)
+    # An example of the program's use may follow it.
+    defining = [block for block in blocks if re.search(r"^(def|class) ", block, re.MULTILINE)]
+    return str((defining or blocks or [answer.strip()])[-1])
+
+
+def complete_program(text: str, starter_code: str) -> str:
+    """Return the program of a response, appended to `starter_code` if it is only the body of a function."""
+    program = program_in(text)
+    answer = text[end_of_thoughts(text) :]
+    body = program if _FENCED.search(answer) else answer
+    is_body = re.match(r"\s*^(  |\t)", body, re.MULTILINE)  # One space may only separate it from the prompt.
+    if starter_code and is_body:
+        return f"{starter_code.rstrip()}\n{body}"
+    return program
