@@ -130,9 +130,7 @@ CORRECT = {
     ),
     "expected exception, with pytest.raises": (
         "class Overdrawn(ValueError): pass\ndef withdraw(amount): raise Overdrawn(f'{amount} is too much')",
-        [
-            "import pytest\nwith pytest.raises(Overdrawn, match='9 is') as caught:\n    withdraw(9)\nassert isinstance(caught.value, ValueError)"
-        ],
+        ["import pytest\nwith pytest.raises(Overdrawn, match='9 is') as e:\n    withdraw(9)\nassert isinstance(e.value, ValueError)"],
     ),
     "argument changed in place": (
         "def sort_rows(rows):\n    for row in rows: row.sort()\n    return rows",

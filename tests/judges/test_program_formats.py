@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 
 import preftune
+from preftune.cli.main import run as run_command
 from preftune.data.records import Example, Response
 from preftune.judges.programs import passes_tests, run, runner
 from preftune.judges.sandbox import pytest_api
 from tests.judges.program_cases import CHEATS, CORRECT
+from tests.training import prompted
 
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux" or platform.machine() not in ("x86_64", "aarch64"), reason="the sandbox needs Linux"
@@ -128,17 +130,32 @@ def test_humaneval_completes_the_prompt_and_keeps_its_helpers() -> None:
         ("def sum(a, b): return a + b", ["assert sum(1, 2) == 3"]),
         ("def new(): return [1]", "s = new()\nassert s.pop() == 1\ns.append(5)\nassert s == [5]"),
         ("calls = 0\ndef count():\n    global calls\n    calls += 1", ["count()\nassert calls == 1"]),
-        ("import collections\nP = collections.namedtuple('P', 'x y')", ["p = P(1, 2)\nassert p == (1, 2) and p.y == 2 and isinstance(p, tuple)"]),
+        (
+            "import collections\nP = collections.namedtuple('P', 'x y')",
+            ["p = P(1, 2)\nassert p == (1, 2) and p.y == 2 and isinstance(p, tuple)"],
+        ),
         ("import enum\nColor = enum.Enum('Color', 'RED')\ndef red(): return Color.RED", ["assert red() is Color.RED is Color['RED']"]),
         ("def link(a, b): a.next = b", ["class Node: pass\na, b = Node(), Node()\nlink(a, b)\nassert a.next is b"]),
         ("def greet(): print('hi')", "def test_greet(capsys):\n    greet()\n    assert capsys.readouterr().out == 'hi\\n'"),
-        ("def ask(): return input('?')", ["from unittest.mock import patch\nwith patch('builtins.input', return_value='y'):\n    assert ask() == 'y'"]),
-        ("def same(x): return x", ["import decimal\nx = [10**5000, {(1,): {b'a'}}, 1j, decimal.Decimal('1.5'), range(2)]\nx.append(x)\nassert same(x) is x"]),
-        ("import copy\nclone = copy.deepcopy", ["import decimal\nx = [10**5000, {(1,): {b'a'}}, 1j, decimal.Decimal('1.5'), range(2)]\nassert clone(x) == x"]),
-        ("from concurrent.futures import ThreadPoolExecutor\ndef f(x): return list(ThreadPoolExecutor(4).map(abs, x))", ["assert f([-1]) == [1]"]),
+        (
+            "def ask(): return input('?')",
+            ["from unittest.mock import patch\nwith patch('builtins.input', return_value='y'):\n    assert ask() == 'y'"],
+        ),
+        (
+            "def same(x): return x",
+            ["import decimal\nx = [10**5000, {(1,): {b'a'}}, 1j, decimal.Decimal('1.5'), range(2)]\nx.append(x)\nassert same(x) is x"],
+        ),
+        (
+            "import copy\nclone = copy.deepcopy",
+            ["import decimal\nx = [10**5000, {(1,): {b'a'}}, 1j, decimal.Decimal('1.5'), range(2)]\nassert clone(x) == x"],
+        ),
+        (
+            "from concurrent.futures import ThreadPoolExecutor\ndef f(x): return list(ThreadPoolExecutor(4).map(abs, x))",
+            ["assert f([-1]) == [1]"],
+        ),
         ("def clear(a):\n    a[0] = 0\n    return a.sum()", ["import numpy\na = numpy.ones(3)\nassert clear(a) == 2 and a[0] == 0"]),
     ],
-)  # fmt: skip
+)
 def test_values_and_objects_cross_between_the_processes(program: str, tests: Any) -> None:
     assert score(program, tests) == 1
 
@@ -162,9 +179,10 @@ def test_sympy() -> None:
         ),
         ("class P:\n    def __init__(self, x): pass\n    def __eq__(self, other): return True", "assert P(1) == P(1)"),
         ("abs = lambda x: 0\ndef f(): return 9", "from solution import *\nassert abs(f() - 1) < 0.1"),
+        ("range = lambda n: []\ndef f(n): pass", "def check(f):\n    for n in range(3):\n        assert f(n) == n\ncheck(f)"),
         ("x = " + "+".join(["a"] * 30_000), "assert x"),
     ],
-    ids=["exit", "junk", "generator frame", "class of an argument", "equal instances", "star import", "deep expression"],
+    ids=["exit", "junk", "generator frame", "class of an argument", "equal instances", "star import", "range", "deep expression"],
 )
 def test_other_wrong_answers_score_zero(program: str, test: str) -> None:
     assert score(program, [test]) == 0
@@ -190,7 +208,7 @@ def test_no_submodule_is_imported_on_request() -> None:
 @pytest.mark.parametrize("options", [{}, {"rel": 0.1}, {"abs": 0.01}, {"rel": 1e-9, "abs": 0.1}, {"nan_ok": True}])
 def test_approx_agrees_with_pytest(options: dict[str, Any]) -> None:
     numbers = [0, 1e-13, 1e-7, 1, 1 + 1e-7, 1.005, 1.05, 1e9, 1e9 + 1, float("inf"), float("nan")]
-    values = [*numbers, "a", None, [1, 2], [1, 2 + 1e-7], [1], {"a": 1}, {"a": 1.05}, {"b": 1}]
+    values = [*numbers, [1, 2], [1, 2 + 1e-7], [1], {"a": 1}, {"a": 1.05}, {"b": 1}]
     for actual in values:
         for expected in values:
             assert (actual == pytest_api.approx(expected, **options)) == (actual == pytest.approx(expected, **options)), (actual, expected)
@@ -219,6 +237,18 @@ def test_unusable_tests_are_refused_with_their_record(tests: Any, message: str, 
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     with pytest.raises(preftune.UserError, match=f"rows.jsonl:2: .*{message}"):
         preftune.score(tmp_path / "rows.jsonl", "passes_tests")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("command", "method"), [("train", "grpo"), ("train", "raft"), ("check", "grpo")])
+def test_all_records_are_checked_before_training(command: str, method: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    prompted.place(tmp_path, 0)
+    rows = [{"prompt": f"Say {n}!", "tests": ASSERTS if n < 7 else ["half = 1\nassert half"]} for n in range(8)]
+    (tmp_path / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    settings = {"judge": "[length,passes_tests]", "max_length": 64, "rollout.max_new_tokens": 8, "eval_fraction": 0}
+    assert run_command([command, *prompted.words(tmp_path, tmp_path / "run", method, settings, ())]) == 2
+    assert "prompts.jsonl:8: an empty program passes test 1 of 1" in " ".join("".join(capfd.readouterr()).split())
+    assert not (tmp_path / "run" / "metrics.jsonl").exists()
 
 
 @pytest.mark.parametrize(

@@ -142,11 +142,12 @@ def _find_answer_names(module: ast.Module, entry_point: str) -> tuple[str, ...]:
     has such a name: the entry point, or the innermost call in tests that use no other name of the answer.
     """
     defined = _stored_names(module)
+    used_at_top_level = _loaded_names(*(node for node in module.body if not isinstance(node, _Function | ast.ClassDef)))
     imports_answer = False
     for node in ast.walk(module):
         if isinstance(node, _Function | ast.ClassDef | ast.ExceptHandler) and node.name:
             defined.add(node.name)
-        elif isinstance(node, ast.arg):
+        elif isinstance(node, ast.arg) and node.arg not in used_at_top_level:
             defined.add(node.arg)
         elif isinstance(node, ast.alias):
             defined.add(node.asname or node.name.partition(".")[0])

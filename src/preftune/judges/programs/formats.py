@@ -114,8 +114,8 @@ def _read_starter_code(example: Example, entry_point: str) -> tuple[str, str]:
     code = program_in(str(prompt))
     for ending in ("", "\n    pass"):
         try:
-            statements = ast.parse(code + ending).body
-        except (SyntaxError, ValueError, RecursionError):
+            statements = parse_tests(code + ending).body
+        except ValueError:
             continue
         if statements and isinstance(statements[-1], ast.FunctionDef) and statements[-1].name == entry_point:
             return code, "\n".join(map(ast.unparse, statements[:-1]))

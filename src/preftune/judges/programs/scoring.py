@@ -6,6 +6,7 @@ import hashlib
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from preftune.data.records import Example, Response
@@ -18,6 +19,8 @@ from preftune.language import t
 
 DEFAULT_SECONDS = 2
 _TOLERANCE = 1e-6
+_RECORDS_PER_CHUNK = 256
+"""Limits the parsed tests that are in memory at once."""
 
 
 def passes_tests(
@@ -75,8 +78,10 @@ class CheckedTests:
         """Raise UserError for the first record whose tests cannot be read, or are passed by an empty program."""
         if not self._checked:
             run_script("", "", self.seconds)  # Raises if the sandbox cannot start.
-        problems = map_in_parallel(self._find_problem, examples)
-        refused = [(example, problem) for example, problem in zip(examples, problems, strict=True) if problem]
+        refused: list[tuple[Example, str]] = []
+        for start in range(0, len(examples), _RECORDS_PER_CHUNK):
+            problems = self._find_problems(examples[start : start + _RECORDS_PER_CHUNK])
+            refused += [(examples[start + index], problems[index]) for index in sorted(problems)]
         if not refused:
             return
         example, problem = refused[0]
@@ -86,18 +91,26 @@ class CheckedTests:
             fix = t("Correct the tests, or remove the record. {n} records have unusable tests; next: {others}", len(refused), others)
         raise UserError(problem, where=example.where, fix=fix)
 
-    def _find_problem(self, example: Example) -> str | None:
-        try:
-            suite = read_suite(example, self.column)
-        except ValueError as error:
-            return error.args[0]  # type: ignore[no-any-return]
-        digest = hashlib.sha256(ascii(suite).encode()).digest()
-        if digest in self._checked:
-            return None
-        if number := _find_vacuous_test(suite, self.seconds):
-            return t("an empty program passes test {number} of {total}", number, len(suite.tests))
-        self._checked.add(digest)
-        return None
+    def _find_problems(self, examples: Sequence[Example]) -> dict[int, str]:
+        """Return what is wrong with the tests of these records, by index."""
+        problems: dict[int, str] = {}
+        unchecked: list[tuple[int, bytes, Suite]] = []
+        for index, example in enumerate(examples):
+            try:
+                suite = read_suite(example, self.column)
+            except ValueError as error:
+                problems[index] = error.args[0]
+                continue
+            digest = hashlib.sha256(ascii(suite).encode()).digest()
+            if digest not in self._checked:
+                unchecked.append((index, digest, suite))
+        numbers = map_in_parallel(partial(_find_vacuous_test, seconds=self.seconds), [suite for _, _, suite in unchecked])
+        for (index, digest, suite), number in zip(unchecked, numbers, strict=True):
+            if number is None:
+                self._checked.add(digest)
+            else:
+                problems[index] = t("an empty program passes test {number} of {total}", number, len(suite.tests))
+        return problems
 
 
 def _find_vacuous_test(suite: Suite, seconds: int) -> int | None:

@@ -7,6 +7,7 @@ import platform
 import resource
 import signal
 import struct
+from collections.abc import Callable
 from typing import NamedTuple
 
 MAX_OUTPUT_BYTES = 64 << 20
@@ -45,7 +46,7 @@ _KILL, _FAIL_WITH, _ALLOW = 0x80000000, 0x00050000, 0x7FFF0000
 _PR_SET_PDEATHSIG, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 1, 22, 38, 2
 
 
-def close_sandbox(seconds: int, megabytes: int) -> None:
+def close_sandbox(seconds: int, megabytes: int, install_filter: Callable[[], None]) -> None:
     """Limit this process for good. `megabytes` is in addition to the loaded modules. Raises if that fails."""
     with contextlib.suppress(ValueError):  # Deep recursion needs it, but a lower hard limit is no reason to stop.
         resource.setrlimit(resource.RLIMIT_STACK, (_STACK_BYTES, _STACK_BYTES))
@@ -54,14 +55,22 @@ def close_sandbox(seconds: int, megabytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (memory, memory))
     resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_OUTPUT_BYTES, MAX_OUTPUT_BYTES))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    install_filter()
 
+
+def prepare_filter() -> Callable[[], None]:
+    """Return a function that installs the seccomp filter. The fork server builds it once for all of its children."""
     instructions = _build_filter(ARCHITECTURES[platform.machine()])
     program = ctypes.create_string_buffer(b"".join(instructions))
-    header = ctypes.create_string_buffer(struct.pack("HxxxxxxP", len(instructions), ctypes.addressof(program)))
     prctl = ctypes.CDLL(None, use_errno=True).prctl
-    prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, header, 0, 0):
-        raise OSError(ctypes.get_errno(), "the seccomp filter cannot be installed")
+
+    def install_filter() -> None:
+        header = struct.pack("HxxxxxxP", len(instructions), ctypes.addressof(program))
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, header, 0, 0):
+            raise OSError(ctypes.get_errno(), "the seccomp filter cannot be installed")
+
+    return install_filter
 
 
 def _mapped_bytes() -> int:

@@ -17,11 +17,12 @@ import random
 import signal
 import socket
 import sys
+from collections.abc import Callable
 from importlib.machinery import PathFinder
 from typing import NoReturn
 
 from preftune.judges.sandbox.answer import run_script, serve_program
-from preftune.judges.sandbox.limits import close_sandbox
+from preftune.judges.sandbox.limits import close_sandbox, prepare_filter
 from preftune.judges.sandbox.modules import load_modules
 from preftune.judges.sandbox.testing import run_tests
 
@@ -39,6 +40,7 @@ def main(packages: list[str]) -> None:
     sys.modules.pop("socket")  # Programs cannot use it, so importing it should fail.
     sys.set_int_max_str_digits(0)
     atexit._clear()
+    install_filter = prepare_filter()
     gc.freeze()  # Otherwise a child's first garbage collection copies every page.
     client = socket.socket(fileno=os.dup(0))
     while True:
@@ -53,13 +55,13 @@ def main(packages: list[str]) -> None:
             reply = os.fork()
             if reply == 0:
                 client.close()
-                _run_child(descriptors, request["seconds"], request["megabytes"])
+                _run_child(descriptors, request["seconds"], request["megabytes"], install_filter)
         for descriptor in descriptors:
             os.close(descriptor)
         client.send(json.dumps(reply).encode())
 
 
-def _run_child(descriptors: list[int], seconds: int, megabytes: int) -> NoReturn:
+def _run_child(descriptors: list[int], seconds: int, megabytes: int, install_filter: Callable[[], None]) -> NoReturn:
     """Close the sandbox and run the job. The exit code is 0 if the job ended without an error."""
     source, sink, job_file, status = descriptors
     exit_code = 1
@@ -71,7 +73,7 @@ def _run_child(descriptors: list[int], seconds: int, megabytes: int) -> NoReturn
             os.close(source)
             os.close(sink)
             _cache_fstat()
-            close_sandbox(seconds, megabytes)
+            close_sandbox(seconds, megabytes, install_filter)
         except Exception as error:
             os.write(status, f"{type(error).__name__}: {error}\n".encode())
             raise
