@@ -17,7 +17,8 @@ from preftune.cli.commands import Commands, examples
 from preftune.cli.console import results_console
 from preftune.data.dataset import SKIP
 from preftune.data.formats import FORMATS, PROMPT_FORMATS, TARGETS, Dataset, read, read_prompts, write
-from preftune.data.formats.identity import about_joined, rated_together
+from preftune.data.formats.grouping import group_scored_rows
+from preftune.data.formats.identity import about_joined
 from preftune.data.formats.recognise import OnlyPrompts
 from preftune.data.formats.summary import Lengths, Summary, summarise
 from preftune.data.formats.tools import readable
@@ -78,6 +79,7 @@ def convert(
     columns: options.Columns = None,
     limit: options.Limit = None,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace OUT if it exists.")] = False,
+    unpaired: Annotated[bool, typer.Option("--unpaired", help="Write single responses with their labels (KTO), not pairs.")] = False,
 ) -> None:
     """Write the records of FILE in another format, and report what is lost.
 
@@ -86,20 +88,20 @@ def convert(
     if out.exists() and not overwrite:
         raise UserError("the file already exists", where=str(out), fix="Choose another name, or add --overwrite")
     dataset = read(source, format=format, on_error=on_error, limit=limit, columns=columns, images=True)
-    joined = rated_together(dataset.examples)
-    written = write(joined or dataset.examples, out, to)
+    joined = group_scored_rows(dataset.examples) if to == "preftune" else None  # `write` does this for the other formats
+    written = write(joined or dataset.examples, out, to, unpaired=unpaired)
     console = results_console(highlight=False)
     say = lambda line: console.print(Text(_clean(spoken(line))), soft_wrap=True)
     if joined:
         say(about_joined(dataset.examples, joined))
     say(t("{file}: {format}, {rows:,} rows, {n:,} records", source, dataset.format, dataset.rows, len(dataset.examples)))
+    for line in dataset.account.lines():
+        say(t(line))
     say(t("{file}: {format}, {rows:,} rows from {n:,} records", written.path, to, written.rows, written.examples))
     for line in dataset.losses():
         say("  " + line)
-    for why, count in written.left_out.items():
-        say(t("  left out: {n:,} {why}", count, t(why)))
-    for what, count in written.lost.items():
-        say(t("  lost in {format}: {what} ({n:,} rows)", to, t(what), count))
+    for line in (*written.losses(), *written.notices):
+        say(line)
 
 
 def _read(source: list[str], **options: Any) -> Dataset:

@@ -25,7 +25,8 @@ def keep_best(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
     kept = keep_desirable(record, options)
     if isinstance(kept, str) or np.isnan(kept.scores).all():
         return kept
-    return kept.keep([int(np.nanargmax(kept.scores))])
+    best = kept.keep([int(np.nanargmax(kept.scores))])
+    return replace(best, selected=len(record.responses) > 1)
 
 
 def keep_ordered(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
@@ -80,6 +81,26 @@ def _weighted(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord |
     return replace(record, weights=weights).keep(kept.tolist()) if len(kept) else "no_weight"
 
 
+def _warn_about_ignored_scores(records: Sequence[TokenizedRecord], options: SFTOptions) -> str | None:
+    """Return a warning if responses with different scores are all imitated: their scores neither selected nor weight them."""
+    if options.weights != "none":
+        return None
+    by_attribute: dict[str, list[float]] = {}
+    for record in records:
+        if record.selected or record.labels is not None:
+            continue
+        for attribute, scores in record.ratings.items():
+            by_attribute.setdefault(attribute, []).extend(scores[np.isfinite(scores)].tolist())
+    for attribute, values in by_attribute.items():
+        if len(set(values)) > 1:
+            text = (
+                "SFT imitates all {n:,} rated responses equally, although {attribute!r} ranges from {lowest:g} to {highest:g}. "
+                "To keep only good ones, run `preftune select threshold` first."
+            )
+            return t(text, len(values), attribute, min(values), max(values))
+    return None
+
+
 def _sft(out: Outputs, batch: Batch, options: SFTOptions) -> tuple[Tensor, Metrics]:
     assert out.token_logprobs is not None
     return losses.single.negative_log_likelihood(out.token_logprobs, batch.token_weight)
@@ -100,6 +121,7 @@ ROWS = (
             function=_sft,
             select_responses=_keep,
             reduction=by_token,
+            advise=_warn_about_ignored_scores,
             every_turn=lambda options: options.turns == "all" and options.weights == "none",
         ),
     ),

@@ -57,9 +57,15 @@ class Records(Sequence[Example]):
             for r in example.responses
         ]
 
-    def save(self, path: str | Path, format: str = "preftune") -> Path:
-        """Write the records to a .jsonl or .json file, also with .gz. `format` is one of those of `preftune data convert --to`."""
-        return Path(formats.write(self.examples, path, format).path)
+    def save(self, path: str | Path, format: str = "preftune", *, unpaired: bool = False) -> Path:
+        """Write the records to a .jsonl or .json file, also with .gz. `format` is one of those of `preftune data convert --to`.
+
+        `unpaired` writes single responses with their labels instead of pairs. Warns about what the format cannot hold.
+        """
+        written = formats.write(self.examples, path, format, unpaired=unpaired)
+        for line in (*written.losses(), *written.notices):
+            warnings.warn(line.strip(), stacklevel=2)
+        return Path(written.path)
 
     def __repr__(self) -> str:
         dropped = f", {len(self.dropped)} rows dropped" if self.dropped else ""

@@ -7,7 +7,7 @@ import importlib.resources
 import json
 import re
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -41,7 +41,13 @@ _SPLITS = {
     "test": ("test", "testing", "eval", "evaluation"),
 }
 """The words in a file's path that say which split it is, as the library `datasets` reads them."""
+_SHARD = re.compile(r"(\w+)-\d{5}-of-\d{5}")
+"""How the Hub names the files of a split: `train_prefs-00000-of-00002.parquet`."""
 _NOT_DATA = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
+
+
+class AmbiguousSplit(UserError):
+    """A directory has several splits that could be meant."""
 
 
 class DataSource(NamedTuple):
@@ -53,10 +59,13 @@ class DataSource(NamedTuple):
     notices: Callable[[], Sequence[str]] = tuple
 
 
-def sources(source: str | Path | DataSource | Sequence[str | Path | DataSource]) -> list[DataSource]:
-    """All files of the source; those of a directory sorted by name. Raises UserError for missing files."""
+def sources(source: str | Path | DataSource | Sequence[str | Path | DataSource], *, merge_splits: bool = False) -> list[DataSource]:
+    """All files of the source; those of a directory sorted by name. Raises UserError for missing files.
+
+    `merge_splits` reads splits such as `train_sft` and `train_prefs` as one, for runs of earlier releases that did so.
+    """
     parts = [source] if isinstance(source, str | Path | DataSource) else source
-    return [file for part in parts for file in ([part] if isinstance(part, DataSource) else _resolve(part))]
+    return [file for part in parts for file in ([part] if isinstance(part, DataSource) else _resolve(part, merge_splits))]
 
 
 def sha256(files: Sequence[DataSource]) -> str:
@@ -71,7 +80,7 @@ def sha256(files: Sequence[DataSource]) -> str:
     return digest.hexdigest()
 
 
-def _resolve(source: str | Path) -> Iterator[DataSource]:
+def _resolve(source: str | Path, merge_splits: bool) -> Iterator[DataSource]:
     text = str(source)
     if text.startswith(BUNDLED):
         yield _file(bundled(text), text)
@@ -83,16 +92,16 @@ def _resolve(source: str | Path) -> Iterator[DataSource]:
     if text.startswith(modelscope.PREFIX):
         name, _, split = place.partition(":")
         data_files = lambda paths: [path for path in paths if is_data_name(path) and Path(path).name not in _NOT_DATA]
-        yield from _directory(modelscope.snapshot(modelscope.PREFIX + name, "datasets", data_files), split or None)
+        yield from _directory(modelscope.snapshot(modelscope.PREFIX + name, "datasets", data_files), split or None, merge_splits)
         return
     path = Path(source).expanduser()
     if path.is_dir():
         if any((path / name).is_file() for name in _OF_MODELS):
             what = "this is a model's directory, not data"
             raise UserError(what, where=text, fix="Give files of records; `evaluate --reference` compares two models")
-        yield from _directory(path, None)
+        yield from _directory(path, None, merge_splits)
     elif ":" in text and not path.exists() and (folder := Path(text.rpartition(":")[0]).expanduser()).is_dir():
-        yield from _directory(folder, text.rpartition(":")[2])
+        yield from _directory(folder, text.rpartition(":")[2], merge_splits)
     elif path.exists():
         if not is_data_name(path.name):
             if path.name.lower().endswith(_PACKED):
@@ -132,7 +141,10 @@ def left_out(source: str) -> list[str]:
     folder = Path(source).expanduser()
     if not folder.is_dir():
         return []
-    used = {file.name for file in _directory(folder, None)}
+    try:
+        used = {file.name for file in _directory(folder, None, merge_splits=False)}
+    except AmbiguousSplit:  # only a run of an earlier release reads such a directory
+        used = {file.name for file in _directory(folder, None, merge_splits=True)}
     return [str(file.relative_to(folder)) for file in _files(folder) if str(file) not in used]
 
 
@@ -143,19 +155,43 @@ def _files(folder: Path) -> dict[Path, str | None]:
     return {file: _split_of(path) for file, path in inside.items() if is_data_name(file.name, alone=False) and not is_hidden(path)}
 
 
-def _directory(folder: Path, split: str | None) -> Iterator[DataSource]:
+def _directory(folder: Path, split: str | None, merge_splits: bool) -> Iterator[DataSource]:
     """The data files of a directory, or of one split. Files of other splits are left out where there are some to train on."""
     files = _files(folder)
     if not files:
         raise UserError("the directory has no data files", where=str(folder), fix=t("Known endings: {endings}", ", ".join(SUFFIXES)))
     splits = sorted({name for name in files.values() if name})
-    split = next((name for name, words in _SPLITS.items() if split in words), split)
-    if split is not None and split not in splits:
-        there = t("There are {splits}", ", ".join(splits)) if splits else "Give the directory alone, or its files"
-        raise UserError(t("no file is of the split {split!r}", split), where=str(folder), fix=there)
-    to_train_on = {"train", None} & {*files.values()}
-    wanted = {split} if split else to_train_on or {*splits}
-    yield from (_file(file, str(file)) for file, known in files.items() if known in wanted)
+    declared = {file: _declared_split(file, folder) for file in files}
+    kind = next((name for name, words in _SPLITS.items() if split in words), None)
+    if split is not None and kind is None:
+        selected = [file for file in files if split == (declared[file] or file.name.partition(".")[0])]
+    else:
+        wanted = {kind} if kind else {"train", None} & {*files.values()} or {*splits}
+        selected = [file for file, known in files.items() if known in wanted]
+    if not selected:
+        names = sorted({name for file, known in files.items() if (name := declared[file] or known)})
+        there = t("There are {splits}", ", ".join(names)) if names else "Give the directory alone, or its files"
+        raise UserError(t("no file is of the split {split!r}", kind or split), where=str(folder), fix=there)
+    if not merge_splits:
+        selected = _one_split({file: declared[file] for file in selected}, split or "train", folder)
+    yield from (_file(file, str(file)) for file in selected)
+
+
+def _declared_split(file: Path, folder: Path) -> str | None:
+    """The name of a file's split, where the layout is that of the Hub or of `save_to_disk`; None for other files."""
+    if (file.parent.parent / "dataset_dict.json").is_file() and file.parent != folder:
+        return file.parent.name
+    shard = _SHARD.match(file.name)
+    return shard[1] if shard and shard[1] != "data" else None  # `save_to_disk` calls the shards of every split `data`
+
+
+def _one_split(declared: Mapping[Path, str | None], preferred: str, folder: Path) -> list[Path]:
+    """The files without those of other declared splits than `preferred`. Raises AmbiguousSplit if several have other names."""
+    names = sorted({name for name in declared.values() if name})
+    if len(names) > 1 and preferred not in names:
+        what = t("the directory has several splits: {splits}", ", ".join(names))
+        raise AmbiguousSplit(what, where=str(folder), fix=t("Name one, such as {source}", f"{folder}:{names[0]}"))
+    return [file for file, name in declared.items() if len(names) == 1 or name in (None, preferred)]
 
 
 def _split_of(path: Path) -> str | None:

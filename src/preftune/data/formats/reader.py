@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -14,10 +15,13 @@ from preftune.data.dataset import SKIP, Account, Dataset, Dropped, ReadAs, joine
 from preftune.data.formats.dialogues import joined_turns
 from preftune.data.formats.file_rows import SourceRow
 from preftune.data.formats.files import DataSource, sha256, sources
-from preftune.data.formats.identity import about_rankings, ranked_together, record_id, records_hash
+from preftune.data.formats.grouping import find_best_responses, group_ranked_rows, is_outscored
+from preftune.data.formats.identity import about_rankings, prompt_key, ranked_together, record_id, records_hash
+from preftune.data.formats.legacy import LEGACY_REVISION, REVISION
 from preftune.data.formats.recognise import OnlyPrompts, Reading, described_columns, named, reading
 from preftune.data.formats.table import Format
 from preftune.data.formats.turns import LATER, images_in
+from preftune.data.formats.unread_labels import add_late_labels, find_unread_labels, report_unread_labels
 from preftune.data.images import IMAGES
 from preftune.data.reasons import REASONS, RowError, advice, meaning
 from preftune.data.records import Example
@@ -33,7 +37,7 @@ from preftune.language import listed, t
 # --- what became of the columns ----------------------------------------------------------------------------------------------------------
 
 _ROWS = 20
-_Record = Callable[[Any], Example | Dropped]
+_Record = Callable[[Any], list[Example | Dropped]]
 
 
 def about_turns(examples: Sequence[Example]) -> list[str]:
@@ -70,14 +74,14 @@ class SampledRows:
 
 def account(how: Reading, rows: SampledRows, *, responses: bool = True) -> Account:
     """Try which columns matter: a column is used if a record changes without it."""
-    record = partial(how.record, responses=responses)
+    record = partial(how.records, responses=responses)
     used, unused = dict[str, str](), list[str]()
     for name in rows.columns:
         with_value = [row for row in rows.rows if not _is_empty(row.get(name))][:3]
         if any(_differs(record, row, {key: value for key, value in row.items() if key != name}) for row in with_value):
             used[name] = how.field_of(name, with_value[0])
             unused += (f"{key} of {name}" for key in _unused_keys(record, name, with_value))
-        elif name != "meta" and not any(_is_repeated(row[name], record(row)) for row in with_value):
+        elif name != "meta" and not any(_is_repeated(row[name], record(row)[-1]) for row in with_value):
             unused.append(name)
     unsure = unused or any(field.startswith("winner.") for field in used.values())  # columns that may be of several people
     asked = questions({field: column for column, field in used.items()}, unused, rows.rows) if unsure else ()
@@ -85,10 +89,11 @@ def account(how: Reading, rows: SampledRows, *, responses: bool = True) -> Accou
 
 
 def _differs(record: _Record, row: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
-    before, after = record(row), record(other)
-    if isinstance(before, Dropped) or isinstance(after, Dropped):
-        return type(before) is not type(after)
-    return replace(before, meta={}, where="") != replace(after, meta={}, where="")
+    return [*map(_content, record(row))] != [*map(_content, record(other))]
+
+
+def _content(outcome: Example | Dropped) -> Example | None:
+    return None if isinstance(outcome, Dropped) else replace(outcome, meta={}, where="")
 
 
 def _is_repeated(value: Any, example: Example | Dropped) -> bool:
@@ -141,6 +146,7 @@ def read(
     images: bool | Literal["named"] = False,
     read_as: Mapping[str, ReadAs] | None = None,
     facts: str | Path | None = None,
+    revision: int = REVISION,
 ) -> Dataset:
     """Read preference data, demonstrations or scored responses; or with `prompts` the prompts alone, each one once.
 
@@ -151,16 +157,21 @@ def read(
     `columns` names the columns of the file: {"prompt": "question"} reads the prompt from `question`.
     Prompts with images are left out unless `images` says that they are seen; with "named" their files need not be there.
     `read_as` says how files were read before (`Dataset.read_as`): they are read so again.
+    `revision` is that of the readers, for runs that were started before `read_as` was stored.
     `facts` are documents: what they say about a question stands in the system turn of its record.
     Raises UserError if a source cannot be read, for more unusable rows than `on_error` allows, and if no row is usable.
     """
     if on_error not in get_args(OnError):
         raise UserError(t("on_error is {on_error!r}", on_error), fix=t("Known: {names}", ", ".join(get_args(OnError))))
     chosen = None if format == "auto" else named(format, prompts=prompts)
-    files, parts = sources(source), list[tuple[str, Dataset]]()
+    read_as = read_as or {}
+    revision = min([revision, *(known["reading"].get("revision", LEGACY_REVISION) for known in read_as.values())])
+    is_legacy = revision == LEGACY_REVISION
+    files, parts = sources(source, merge_splits=is_legacy), list[tuple[str, Dataset]]()
     for file in files:
-        left = None if limit is None else limit - sum(part.rows for _, part in parts)
-        if left != 0 and (part := _read_file(file, chosen, left, columns, prompts, images, (read_as or {}).get(file.name))) is not None:
+        left = None if limit is None else max(0, limit - sum(part.rows for _, part in parts))
+        part = _read_file(file, chosen, left, columns, prompts, images, read_as.get(file.name), revision) if left != 0 else None
+        if part is not None:
             parts.append((file.name, part))
     if not parts:
         notices = [line for file in files for line in file.notices()]  # a filter may hide all
@@ -169,7 +180,7 @@ def read(
     name = ", ".join(part.name if isinstance(part, DataSource) else str(part) for part in given)
     dataset = replace(joined([part for _, part in parts]), hashes={name: sha256(files)})
     _require_usable(dataset, on_error)
-    dataset = _prompts(dataset, every_row) if prompts else _related(dataset, parts)
+    dataset = _prompts(dataset, every_row, is_legacy) if prompts else _related(dataset, parts, is_legacy)
     return with_facts(dataset, facts) if facts else dataset
 
 
@@ -185,6 +196,7 @@ def _read_file(
     prompts: bool,
     images: bool | Literal["named"],
     before: ReadAs | None,
+    revision: int,
 ) -> Dataset | None:
     """The records of one file, with an account of its columns; None if it is empty. `before` is how it was read earlier."""
     join = chosen is None if before is None else before["reading"]["joined"]
@@ -200,25 +212,59 @@ def _read_file(
             error.fix = listed([error.fix, *file.notices()], " ")  # what is not read may be what is missing
             raise
         how = _reading(first, file.name, None, columns, prompts)
-    sample = SampledRows()
-    examples, dropped = list[Example](), list[Dropped]()
-    for where, row in chain(first, rows):
-        outcome = how.record(row, where, responses=not prompts)
-        if images != "named" and isinstance(outcome, Example) and images_in(outcome.prompt):
-            outcome = located(outcome, Path(file.name).expanduser().parent) if images else Dropped(where, "has_images")
-        if isinstance(outcome, Example):
-            examples.append(outcome)
-        else:
-            dropped.append(outcome)
-        sample.add(row)
+    how = replace(how, revision=revision)
+    parsed = _parse_rows(chain(first, rows), how, file.name, prompts, images)
+    if before is None and not how.is_legacy and all(len(example.responses) == 1 for example in parsed.examples):
+
+        def reread() -> Iterator[SourceRow]:
+            return islice(joined_turns(file.rows(), columns or {})[0] if join else file.rows(), limit)
+
+        late_columns = [name for name in parsed.sample.columns if name not in SampledRows(row for _, row in first).columns]
+        if (completed := add_late_labels(how, late_columns, reread)) is not None:
+            how, parsed = completed, _parse_rows(reread(), completed, file.name, prompts, images)
+    examples, dropped, sample = parsed.examples, parsed.dropped, parsed.sample
     joins = lambda column: any(repr(column) in line for line in about_rows)  # what joined the rows changes no record any more
     columns_used = account(how, sample, responses=not prompts).reading(joins)
     if name := twice(columns_used):
         raise UserError(t("two columns are called {name!r}", name), where=file.name, fix="Give each column a name of its own")
+    if not prompts:
+        columns_used = report_unread_labels(columns_used, how, sample.rows, parsed.unread_labels)
+    if parsed.split_rows:
+        text = "Conversations with rated answers: {n:,}. Each of their answers is a record of its own, and is counted as a row."
+        columns_used += Account(questions=(t(text, parsed.split_rows),))
     about_texts = "" if chosen or how.format.prompts or not columns_used.unused else "Each text is learned as it is, without a prompt."
     notices = Account(questions=(*file.notices(), *about_rows, *filter(None, (how.judgements.about, how.about, about_texts))))
     known: ReadAs = {"reading": how.as_json() | {"joined": bool(about_rows)}, "records": records_hash(examples)}
     return Dataset(tuple(examples), how.format.name, tuple(dropped), read_as={file.name: known}, account=columns_used + notices)
+
+
+@dataclass
+class _ParsedRows:
+    """The records of a file, the number of rows that gave several, and the number of rows with each label that was not read."""
+
+    examples: list[Example] = field(default_factory=list)
+    dropped: list[Dropped] = field(default_factory=list)
+    sample: SampledRows = field(default_factory=SampledRows)
+    split_rows: int = 0
+    unread_labels: Counter[str] = field(default_factory=Counter)
+
+
+def _parse_rows(rows: Iterable[SourceRow], how: Reading, name: str, prompts: bool, images: bool | Literal["named"]) -> _ParsedRows:
+    parsed = _ParsedRows()
+    for where, row in rows:
+        outcomes = how.records(row, where, responses=not prompts)
+        for outcome in outcomes:
+            if images != "named" and isinstance(outcome, Example) and images_in(outcome.prompt):
+                outcome = located(outcome, Path(name).expanduser().parent) if images else Dropped(where, "has_images")
+            if isinstance(outcome, Example):
+                parsed.examples.append(outcome)
+            else:
+                parsed.dropped.append(outcome)
+        parsed.split_rows += len(outcomes) > 1
+        if not prompts and isinstance(outcomes[-1], Example):
+            parsed.unread_labels.update(find_unread_labels(how, row))
+        parsed.sample.add(row)
+    return parsed
 
 
 def located(example: Example, folder: Path) -> Example | Dropped:
@@ -253,12 +299,13 @@ def _reading(first: Sequence[SourceRow], name: str, chosen: Format | None, colum
     return reading(sound, name, chosen=chosen, columns=columns, prompts=prompts)
 
 
-def _related(dataset: Dataset, files: Sequence[tuple[str, Dataset]]) -> Dataset:
+def _related(dataset: Dataset, files: Sequence[tuple[str, Dataset]], is_legacy: bool) -> Dataset:
     """The records with what their neighbours say of them: the model that wrote a file, and one ranking from rows with a rank each."""
     examples, notices = list(dataset.examples), list[str]()
     if len(files) > 1:
         examples = by_file([(name, part.examples) for name, part in files])
-    if (rankings := ranked_together(examples)) is not None:
+    rankings = ranked_together(examples) if is_legacy else group_ranked_rows(examples)
+    if rankings is not None:
         notices.append(about_rankings(len(examples), len(rankings)))
         examples = rankings
     notices += about_turns(examples)
@@ -279,17 +326,20 @@ IN_WORDS = ("comment", "correction")
 """Columns with what people said of a row in words."""
 
 
-def _prompts(dataset: Dataset, every_row: bool) -> Dataset:
+def _prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
     """Each prompt once, or with `every_row` each row without several responses, or with a comment of its own. None has responses.
 
-    The only response of a row becomes its `reference_answer`, if it has none and the response is not labelled false.
+    The only response of a row becomes its `reference_answer`, if it has none and the response is not labelled false. Of scored rows with
+    the same prompt, the response with the highest score does.
     """
+    best = {} if is_legacy else find_best_responses(dataset.examples)
     unique: dict[str, Example] = {}
     names = dict.fromkeys(name for example in dataset.examples for name in example.meta)  # a reward function gets every column
     for number, example in enumerate(dataset.examples):
         answer = example.reference_answer
         if answer is None and len(example.responses) == 1 and example.responses[0].label is not False:
-            answer = example.responses[0].text
+            source = best[prompt_key(example)] if is_outscored(example, best) else example
+            answer = source.responses[0].text
         meta = {**names, **example.meta}
         bare = replace(example, responses=(), comparisons=(), annotator=None, reference_answer=answer, meta=meta)
         name = record_id(bare)

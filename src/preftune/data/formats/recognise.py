@@ -6,12 +6,14 @@ import difflib
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from preftune.data.dataset import Dropped
+from preftune.data.formats import legacy, several
 from preftune.data.formats.table import FIELDS, FORMATS, PROMPT_FORMATS, Format
 from preftune.data.formats.transcripts import columns_of_message, conversation_in
 from preftune.data.reasons import RowError
@@ -223,13 +225,15 @@ class Reading:
     """The models that columns with responses are called after: {"model_a": "gpt-4"}."""
     about: str = ""
     """What the user should know."""
+    revision: int = legacy.REVISION
+    """The revision of the readers that is used; a resumed run keeps the one that it was started with."""
 
     def as_json(self) -> dict[str, Any]:
         """All that `from_json` needs to read the same file in the same way."""
         scales = {field: list(scale) for field, scale in self.judgements.scales.items()}
         return {
             "format": self.format.name, "columns": dict(self.columns), "given": self.given, "lists": sorted(self.lists),
-            "judgements": dict(self.judgements.columns), "scales": scales, "models": dict(self.models),
+            "judgements": dict(self.judgements.columns), "scales": scales, "models": dict(self.models), "revision": self.revision,
         }  # fmt: skip
 
     @classmethod
@@ -237,13 +241,29 @@ class Reading:
         """A reading that was stored."""
         judgements = Judgements(known["judgements"], {field: Scale(*scale) for field, scale in known["scales"].items()})
         form = (FORMATS | PROMPT_FORMATS)[known["format"]]
-        return cls(form, known["columns"], known["given"], frozenset(known["lists"]), judgements, known["models"])
+        revision = known.get("revision", legacy.LEGACY_REVISION)
+        return cls(form, known["columns"], known["given"], frozenset(known["lists"]), judgements, known["models"], revision=revision)
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether rows are read as by an earlier release."""
+        return self.revision == legacy.LEGACY_REVISION
 
     def row(self, row: Any) -> Any:
         """The row as the format expects it."""
         if isinstance(row, Mapping) and not _SEEN.isdisjoint(row) and (seen := [name for name in row if name in _SEEN and row[name]]):
             return RowError("has_video", ", ".join(seen))
-        row = self.judgements.added_to(_parsed(row, self.lists))
+        row = _parsed(row, self.lists)
+        judged = self.judgements.columns
+        if self.is_legacy:
+            row = legacy.flip_negative_labels(row, [judged[name] for name in ("label", "bad") if name in judged])
+            return legacy.restore_row(self._renamed(self.judgements.added_to(row)), self.format)
+        row = self._renamed(self.judgements.added_to(_with_nested(row, judged.values())))
+        if self.format.name == "two-responses" and isinstance(row, Mapping):
+            return several.without_response_metadata(row)
+        return row
+
+    def _renamed(self, row: Any) -> Any:
         if self.given:
             row = renamed(row, self.columns, given=True)
             row = {**self.models, **row} if self.models and isinstance(row, Mapping) else row
@@ -251,8 +271,14 @@ class Reading:
         return renamed(row, self.columns) if self.columns and not self.given else row
 
     def record(self, row: Any, where: str = "", *, responses: bool = True) -> Example | Dropped:
-        """The record of a row, or the reason why there is none."""
-        return self.format.record(self.row(row), where, responses=responses)
+        """The record of a row, or the reason why there is none; the last one of several."""
+        return self.records(row, where, responses=responses)[-1]
+
+    def records(self, row: Any, where: str = "", *, responses: bool = True) -> list[Example | Dropped]:
+        """All records of a row, or the reasons why there are none."""
+        if self.is_legacy:
+            return [legacy.restore_record(self.format.record(self.row(row), where, responses=responses), self.format)]
+        return self.format.records(self.row(row), where, responses=responses)
 
     def field_of(self, column: str, row: Mapping[str, Any]) -> str:
         """What a column of this row is called in the format."""
@@ -281,7 +307,9 @@ def reading(rows: Sequence[Any], where: str, *, chosen: Format | None, columns: 
     if columns:
         columns = {_SPOKEN.get(field, field): column for field, column in as_typed(columns, rows).items()}
         require(columns, rows, where)
-        rows = _sound(renamed(row, columns, given=True) for row in rows)
+        judged = [column for field, column in columns.items() if field in ("label", "score", "rank")]
+        typed = [_with_nested(row, judged) for row in typed]
+        rows = _sound(renamed(_with_nested(row, judged), columns, given=True) for row in rows)
     rows = [spelled(row) for row in rows]
     lists = lists_in([*typed, *rows])
     rows = [_parsed(row, lists) for row in rows]
@@ -323,6 +351,17 @@ def _by_columns(table: TableReading, rows: Sequence[Any], lists: frozenset[str],
     form = form or (FORMATS | PROMPT_FORMATS)[table.format]
     judgements = (of_one if table.format in ("trl-completion", "alpaca") else of_each)(Table(rows, table.columns))
     return Reading(form, _without(table.columns, judgements), True, lists, judgements, table.in_names, table.about)
+
+
+def _with_nested(row: Any, columns: Iterable[str]) -> Any:
+    """The row with a column for each nested field among `columns`, such as `feedback.rating`; None where the row does not have it."""
+    if not isinstance(row, Mapping):
+        return row
+    nested: dict[str, Any] = {column: None for column in columns if "." in column and column not in row}
+    for column in nested:
+        with suppress(KeyError):
+            nested[column] = value_at(row, column)
+    return {**row, **nested} if nested else row
 
 
 def _parsed(row: Any, lists: frozenset[str]) -> Any:

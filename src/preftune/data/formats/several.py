@@ -10,6 +10,7 @@ from itertools import combinations
 from typing import Any, NamedTuple
 
 from preftune.data.formats.fields import Row, example, judged, need, need_list, prompt_in, ranking, score
+from preftune.data.formats.turn_labels import read_turn_feedback
 from preftune.data.formats.turns import (
     as_turns,
     exchanges,
@@ -25,7 +26,7 @@ from preftune.data.formats.turns import (
 from preftune.data.reasons import RowError
 from preftune.data.records import Comparison, Example, Message, Response
 from preftune.data.tables.models import by_model
-from preftune.data.tables.names import ATTRIBUTES, column_names, plain_name
+from preftune.data.tables.names import ATTRIBUTES, SIDE_WORDS, column_names, plain_name
 from preftune.data.tables.values import is_missing, is_truth, structure, truth
 from preftune.data.tables.verdicts import best, is_both_bad, is_skip, legend, on_screen, ranks, towards_first, worst
 
@@ -54,7 +55,7 @@ def listed(row: Row) -> Example:
         raise RowError("wrong_type", "there is no list of responses")
     said, asked = row[column], row[used[0]]
     items = [{"text": text, "domain": domain} for domain, text in said.items()] if isinstance(said, Mapping) else said
-    replies = [_reply(item, asked) for item in items]
+    replies = _with_labels([_reply(item, asked) for item in items], row.get("labels"))
     if items and isinstance(said, list) and all(isinstance(item, Mapping) and "role" not in item for item in items):
         places = [next((item[name] for name in _RANKS if name in item), None) for item in items]
         responses = judged(replies, scores=[*map(_points, items)], ranks=places, best=0 if 0 in places else 1)
@@ -75,7 +76,17 @@ def _reply(item: Any, asked: Any) -> Response:
     if text is None:
         raise RowError("missing_field", "a response without its text")
     more = {name: value for name, value in item.items() if name not in (text, "model", *_RANKS, *_SCORES, *_WHOLE) and value}
-    return by_model(replace(response_of(item[text], asked), meta=more), item.get("model"))
+    response = replace(response_of(item[text], asked), label=read_turn_feedback(item).label, meta=more)
+    return by_model(response, item.get("model"))
+
+
+def _with_labels(responses: list[Response], labels: Any) -> list[Response]:
+    """The responses with the labels of a parallel list, if that has true or false for each of them."""
+    if not isinstance(labels, list) or len(labels) != len(responses):
+        return responses
+    if not all(is_truth(value) or is_missing(value) for value in labels):
+        return responses
+    return [replace(response, label=truth(value)) for response, value in zip(responses, labels, strict=True)]
 
 
 _WHOLE = {"overall_score": "overall", "fine-grained_score": "fine_grained"}
@@ -132,6 +143,21 @@ def oasst(row: Row) -> Example:
     texts = [Response(text_of(*need(reply, "text"))) for reply in replies]
     responses = judged(texts, ranks=[reply.get("rank") for reply in replies], best=0)
     return example(row, (Message("user", text_of(text)),), responses, ("prompt", "tree_state"))
+
+
+def find_unread_oasst_labels(row: Row) -> set[str]:
+    """Return the labels in an Open Assistant tree that `oasst` does not read: ranks below the first replies, and failed reviews."""
+    replies = [reply for reply in row["prompt"]["replies"] if isinstance(reply, Mapping) and not reply.get("deleted")]
+    unread = {"prompt.replies.review_result" for reply in replies if reply.get("review_result") is False}
+    if any(map(_has_ranked_descendant, replies)):
+        unread.add("prompt.replies.replies.rank")
+    return unread
+
+
+def _has_ranked_descendant(message: Mapping[str, Any]) -> bool:
+    replies = message.get("replies")
+    children = [reply for reply in replies if isinstance(reply, Mapping)] if isinstance(replies, list) else []
+    return any(child.get("rank") is not None or _has_ranked_descendant(child) for child in children)
 
 
 # --- side by side ------------------------------------------------------------------------------------------------------------------------
@@ -217,6 +243,18 @@ def compared(row: Row) -> Example:
         annotator = name if len(layout.verdicts) > 1 else None
         comparisons.append(Comparison(0, 1, layout.outcome(verdict), strength=strength, annotator=annotator))
     return example(row, prompt, responses, (*layout.columns, *used), comparisons=tuple(comparisons))
+
+
+def without_response_metadata(row: Row) -> Row:
+    """Remove columns such as `response_0_source` from a table's row: they describe a response, and are none themselves."""
+    if published_columns(frozenset(row)) is not None and "winner" not in row:
+        return row
+    return {name: value for name, value in row.items() if not _is_response_metadata(name)}
+
+
+def _is_response_metadata(column: str) -> bool:
+    side = column.removeprefix("response_")
+    return side != column and side not in SIDE_WORDS and not side.isdigit()
 
 
 def _table_row(row: Row) -> Example:

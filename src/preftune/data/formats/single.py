@@ -20,7 +20,7 @@ from preftune.data.formats.turns import (
 )
 from preftune.data.reasons import RowError
 from preftune.data.records import Example, Message, Response
-from preftune.data.tables.values import is_truth
+from preftune.data.tables.values import is_missing, is_truth
 
 
 def trl_completion(row: Row, labels: Sequence[str] = ()) -> Example:
@@ -29,7 +29,13 @@ def trl_completion(row: Row, labels: Sequence[str] = ()) -> Example:
     used = ("prompt", "completion")
     if isinstance(completion, list) and len(completion) > 1:
         return _conversation(row, (*as_turns(prompt_of(prompt)), *messages(completion)), used)
-    return single(row, prompt_of(prompt), response_of(completion, prompt, field="completion"), used, labels)
+    return single(row, prompt_of(prompt), response_of(_number_as_text(completion), prompt, field="completion"), used, labels)
+
+
+def _number_as_text(value: Any) -> Any:
+    """An answer such as 42, which JSON and Parquet store as a number, as text. Other values are unchanged."""
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    return str(value) if is_number and not is_missing(value) else value
 
 
 def chat(row: Row) -> Example:
@@ -96,7 +102,8 @@ def plain_text(row: Row) -> Example:
 def alpaca(row: Row) -> Example:
     """Alpaca: `instruction`, `input` and `output`, and LLaMA-Factory's `kto_tag`."""
     (output,) = need(row, "output")
-    return single(row, alpaca_prompt(row), response_of(output, field="output"), (*ALPACA_PROMPT, "output"), ("label", "kto_tag"))
+    response = response_of(_number_as_text(output), field="output")
+    return single(row, alpaca_prompt(row), response, (*ALPACA_PROMPT, "output"), ("label", "kto_tag"))
 
 
 def src_tgt(row: Row) -> Example:

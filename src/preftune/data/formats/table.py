@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from preftune.data.dataset import Dropped
-from preftune.data.formats import choices, preference, several, single, steps
+from preftune.data.formats import choices, open_webui, preference, several, single, steps
 from preftune.data.formats.fields import Row, checked
 from preftune.data.formats.identity import record_id
 from preftune.data.formats.own import own
 from preftune.data.formats.single import chatgpt, is_chatgpt
 from preftune.data.formats.transcripts import columns_of_message, conversation_in
+from preftune.data.formats.turn_labels import split_rated_prompts, split_rated_turns
 from preftune.data.formats.turns import images_in
 from preftune.data.images import COLUMNS, with_images
 from preftune.data.reasons import RowError
@@ -32,6 +33,8 @@ class Format:
     layouts: tuple[tuple[str, ...], ...] = ((),)
     prompts: bool = True
     """Whether its records have a prompt."""
+    split: Callable[[Row], Sequence[Row | Example]] | None = None
+    """For formats in which a row can give several records: returns a row or a record for each."""
 
     def recognise(self, row: Any) -> bool:
         """Whether the row has this format. Its values may still be unusable, such as an empty response."""
@@ -49,13 +52,29 @@ class Format:
             if not isinstance(row, Example) and (images_in(example.prompt) or any(name in row for name in COLUMNS)):
                 example = with_images(example, row)
             example = checked(example, responses, prompt=self.prompts or not responses)
-        except RowError as error:
-            return Dropped(where, error.reason, error.detail)
-        except KeyError as error:  # a row unlike the others
-            return Dropped(where, "missing_field", str(error.args[0]))
-        except (AttributeError, IndexError, TypeError, ValueError) as error:
-            return Dropped(where, "wrong_type", str(error))
+        except _ROW_ERRORS as error:
+            return _dropped(error, where)
         return replace(example, id=example.id or record_id(example), where=where)
+
+    def records(self, row: Any, where: str = "", *, responses: bool = True) -> list[Example | Dropped]:
+        """As `record`, for all records of the row: a conversation with rated answers has one for each answer."""
+        try:
+            parts = self.split(row) if self.split and isinstance(row, Mapping) else [row]
+        except _ROW_ERRORS as error:
+            return [_dropped(error, where)]
+        return [self.record(part, where, responses=responses) for part in parts]
+
+
+_ROW_ERRORS = (RowError, KeyError, AttributeError, IndexError, TypeError, ValueError)
+"""What a parser raises for a row that is unlike the others."""
+
+
+def _dropped(error: Exception, where: str) -> Dropped:
+    if isinstance(error, RowError):
+        return Dropped(where, error.reason, error.detail)
+    if isinstance(error, KeyError):
+        return Dropped(where, "missing_field", str(error.args[0]))
+    return Dropped(where, "wrong_type", str(error))
 
 
 def _list_of(kind: type, *names: str) -> Callable[[Row], bool]:
@@ -128,11 +147,13 @@ _FORMATS = (
     Format("trl-unpaired", "TRL unpaired preference (KTO)", ("prompt", "completion", "label"),
            lambda row: single.trl_completion(row, ("label",)), shape=lambda row: not isinstance(row["label"], dict | list)),
     Format("trl-completion", "TRL prompt-completion", ("prompt", "completion"), single.trl_completion),
-    Format("sharegpt", "ShareGPT conversations", ("conversations",), single.chat),
+    Format("open-webui", "chats or feedback exported from Open WebUI", (), open_webui.parse_last, shape=open_webui.is_export,
+           split=open_webui.parse_all),
+    Format("sharegpt", "ShareGPT conversations", ("conversations",), single.chat, split=split_rated_turns),
     Format("messages-response", "chat messages and the reply (distilabel)", ("messages",), single.answered, shape=single.is_answered),
-    Format("messages", "chat messages", ("messages",), single.chat),
+    Format("messages", "chat messages", ("messages",), single.chat, split=split_rated_turns),
     Format("chatgpt", "conversations exported from ChatGPT", ("mapping",), chatgpt, shape=is_chatgpt),
-    Format("gemini", "Gemini's messages", ("contents",), single.gemini, shape=_list_of(dict, "contents")),
+    Format("gemini", "Gemini's messages", ("contents",), single.gemini, shape=_list_of(dict, "contents"), split=split_rated_turns),
     Format("text", "a whole conversation in one text (Alpaca, Guanaco, ChatML)", ("text",), single.whole_text,
            shape=lambda row: isinstance(row["text"], str) and not isinstance(row.get("label"), list) and any(conversation_in(row["text"]))),
     Format("plain-text", "text to learn as it is (continued pretraining)", ("text",), single.plain_text,
@@ -155,8 +176,8 @@ _PROMPT_FORMATS = (
     Format("prompts", "prompts without responses", ("prompt",), single.only_prompt, unlike=_RESPONSES,
            shape=lambda row: not choices.names_choice(row)),
     Format("prompts-messages", "chat messages", ("messages",), single.chat_only, unlike=_PAIR,
-           shape=lambda row: not preference.is_swift(row)),
-    Format("prompts-sharegpt", "ShareGPT conversations", ("conversations",), single.chat_only, unlike=_PAIR),
+           shape=lambda row: not preference.is_swift(row), split=split_rated_prompts),
+    Format("prompts-sharegpt", "ShareGPT conversations", ("conversations",), single.chat_only, unlike=_PAIR, split=split_rated_prompts),
     Format("prompts-alpaca", "instructions without responses", ("instruction",), single.only_prompt, unlike=(*_RESPONSES, "answer")),
     Format("prompts-question", "questions without answers", ("question",), single.only_prompt, unlike=(*_RESPONSES, "answer"),
            shape=lambda row: not choices.names_choice(row)),

@@ -124,6 +124,16 @@ def _role(turn: Mapping[str, Any]) -> str:
     return role.strip().lower() if isinstance(role, str) else ""
 
 
+def turn_role(turn: Mapping[str, Any]) -> str | None:
+    """Return the role of a turn in any dialect; None if it has no known role."""
+    return ROLES.get(_role(turn))
+
+
+def is_learned(turn: Mapping[str, Any]) -> bool:
+    """Whether an assistant turn has no mark that excludes it from the loss."""
+    return not weight(turn, "assistant", said(turn, "assistant").text)
+
+
 def _speaker(turn: Mapping[str, Any]) -> str:
     """The field of a turn that says who speaks."""
     named = next((field for field in ("role", "from", "speaker", "sender", "sender_name") if turn.get(field)), None)

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from preftune.data.dataset import Dropped
-from preftune.data.formats.identity import record_id
+from preftune.data.formats.grouping import find_best_responses, group_scored_rows, is_outscored, single_score
+from preftune.data.formats.identity import about_joined, record_id
 from preftune.data.formats.order import strict_pairs
 from preftune.data.formats.own import own_row
 from preftune.data.formats.recognise import recognise
@@ -83,11 +84,17 @@ def _exchanges(example: Example, name: str, *, system: bool) -> tuple[str, list[
 
 
 def paddlenlp(example: Example) -> dict[str, Any]:
-    """PaddleNLP: pairs have src, tgt, response (chosen first) and sort [1, 0]. For SFT the response is the last tgt."""
+    """PaddleNLP: pairs have src, tgt, response (chosen first) and sort [1, 0]. For SFT the response is the last tgt.
+
+    A labelled response is written as for KTO: alone in `response`, with sort [1] or [0].
+    """
     _, src, tgt = _exchanges(example, "PaddleNLP", system=False)
     texts = [response.text for response in example.responses]
-    said = {"tgt": tgt, "response": texts, "sort": [1, 0]} if len(texts) == 2 else {"tgt": [*tgt, *texts]}
-    return {"src": src} | said | _facts(example)
+    label = example.responses[0].label
+    if len(texts) == 1 and label is None:
+        return {"src": src, "tgt": [*tgt, *texts]} | _facts(example)
+    sort = [1, 0] if len(texts) == 2 else [int(bool(label))]
+    return {"src": src, "tgt": tgt, "response": texts, "sort": sort} | _facts(example)
 
 
 _SHAREGPT = {"system": "system", "user": "human", "assistant": "gpt", "tool": "observation"}
@@ -158,6 +165,13 @@ class Written:
     examples: int
     left_out: dict[str, int]
     lost: dict[str, int]
+    notices: tuple[str, ...] = ()
+    """Lines about how the records became rows."""
+
+    def losses(self) -> list[str]:
+        """A line for each reason why records were left out, and for each field that was lost."""
+        left_out = [t("  left out: {n:,} {why}", count, t(why)) for why, count in self.left_out.items()]
+        return left_out + [t("  lost in {format}: {what} ({n:,} rows)", self.format, t(what), count) for what, count in self.lost.items()]
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,25 +198,31 @@ TARGETS = {
 }
 
 
-def write(examples: Iterable[Example], path: str | Path, format: str = "preftune") -> Written:
+def write(examples: Iterable[Example], path: str | Path, format: str = "preftune", *, unpaired: bool = False) -> Written:
     """Write records to `path` (.jsonl, .json, either with .gz) as rows of `format`, a key of TARGETS.
 
-    Formats with pairs get a row for every pair without a tie: K(K-1)/2 for K ranked responses. If no record has such a pair, each row has
-    one response, with its label if there is one. The file is written completely or not at all.
+    Formats with pairs get a row for every pair without a tie: K(K-1)/2 for K ranked responses, also if these are scored rows with the same
+    prompt. With `unpaired`, or if no record has such a pair, each row has one response, with its label if there is one.
+    The file is written completely or not at all.
     Raises UserError for an unknown format or file ending, if nothing can be written, and if the disk fails.
     """
     if format not in TARGETS:
         raise UserError(t("unknown target {format!r}", format), fix=t("Known: {targets}", ", ".join(TARGETS)))
+    if unpaired and TARGETS[format].takes != "all":
+        raise UserError(t("{format} has no rows with single responses", format), where="--unpaired", fix="Choose another format")
     out = writable(path)
+    examples = list(examples)
+    grouped = None if unpaired or format == "preftune" else group_scored_rows(examples)
+    notices = [about_joined(examples, grouped)] if grouped else []
     # readers compute these ids again
-    records = [replace(example, id="") if example.id == record_id(example) else example for example in examples]
-    job = _Conversion(format, TARGETS[format], records)
+    records = [replace(example, id="") if example.id == record_id(example) else example for example in grouped or examples]
+    job = _Conversion(format, TARGETS[format], records, unpaired)
     rows = [row for record in records for row in job.rows(record)]
     if not rows:
         why = listed((t("{n} {reason}", n, t(reason)) for reason, n in job.left_out.items()), "; ") or t("there are no records")
         raise UserError(t("nothing can be written as {format}: {why}", format, why), where=str(path), fix="Choose another format")
     _save(rows if format == "preftune" else _same_columns(rows), out)
-    return Written(str(path), format, len(rows), job.examples, dict(job.left_out), dict(+job.lost))
+    return Written(str(path), format, len(rows), job.examples, dict(job.left_out), dict(+job.lost), (*notices, *job.notices()))
 
 
 def writable(path: str | Path) -> Path:
@@ -216,19 +236,39 @@ def writable(path: str | Path) -> Path:
 class _Conversion:
     """The conversion of all records to one format, with counts of what was left out or lost."""
 
-    def __init__(self, format: str, target: Target, records: Sequence[Example]) -> None:
+    def __init__(self, format: str, target: Target, records: Sequence[Example], unpaired: bool) -> None:
         self.format, self.target = format, target
         self.left_out: Counter[str] = Counter()
         self.lost: Counter[str] = Counter()
         self.examples = 0
         self.conversations = any(not isinstance(record.prompt, str) for record in records)
-        self.pairs = target.takes == "pairs" or (target.takes == "all" and any(strict_pairs(record) for record in records))
+        self.pairs = target.takes == "pairs" or (target.takes == "all" and not unpaired and any(strict_pairs(record) for record in records))
         self.labelled = any(response.label is not None for record in records for response in record.responses)
+        self.imitated = target.takes == "all" and not self.pairs and not self.labelled
+        self.best = find_best_responses(records) if self.imitated else {}
+        self.imitated_scores: set[float] = set()
+        self.unpaired_labels = 0
+
+    def notices(self) -> list[str]:
+        """Lines about labels and scores that the written rows do not use."""
+        lines = list[str]()
+        if self.unpaired_labels and self.target.takes == "all":
+            text = "Labelled responses that are in no pair: {n:,}. Use --unpaired to write each response with its label."
+            lines.append(t(text, self.unpaired_labels))
+        if len(self.imitated_scores) > 1:
+            text = (
+                "Responses with scores from {lowest:g} to {highest:g} are all written as examples to imitate. "
+                "To keep only good ones, run `preftune select threshold` first."
+            )
+            lines.append(t(text, min(self.imitated_scores), max(self.imitated_scores)))
+        return lines
 
     def rows(self, record: Example) -> list[dict[str, Any]]:
         """The rows of one record; none if the format cannot hold it."""
         rows = [row for part in self._parts(record) if (row := self._row(part)) is not None]
         self.examples += bool(rows)
+        if rows and self.imitated and (score := single_score(record)) is not None:
+            self.imitated_scores.add(score)
         return rows
 
     def _parts(self, record: Example) -> list[Example]:
@@ -238,12 +278,18 @@ class _Conversion:
             return []
         if target.takes == "records":
             return [record]
+        if is_outscored(record, self.best):
+            self.left_out["with a lower score than another response to the same prompt"] += 1
+            return []
         parts = _pairs(record) if self.pairs else _singles(record, self.labelled)
         if not parts:
+            self.unpaired_labels += sum(response.label is not None for response in record.responses)
             self.left_out["without a better and a worse response" if self.pairs else "without one response or labels"] += 1
             return []
         if self.pairs:
             self.lost["tied or unjudged pair"] += len(record.responses) * (len(record.responses) - 1) // 2 - len(parts)
+        else:
+            self.lost["response without a label"] += len(record.responses) - len(parts)
         if isinstance(record.prompt, str) and not target.plain:
             self.lost["plain prompt (now a user turn)"] += len(parts)
             parts = [replace(part, prompt=(Message("user", record.prompt),)) for part in parts]

@@ -68,6 +68,8 @@ class TokenizedRecord:
     """The other columns of the record."""
     numbers: Mapping[str, float] = field(default_factory=dict)
     """Those of them that a loss reads."""
+    selected: bool = False
+    """Whether its response was selected as the best of several."""
 
     def loss_tokens(self, n: int) -> int:
         """Tokens of response n that carry loss."""

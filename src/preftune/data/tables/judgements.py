@@ -191,6 +191,8 @@ def _judges(table: Table, field: str, column: str, name: ColumnName) -> bool:
     if field == "label":
         if name.says("against") or not name.says("label", "good", "winner", "score"):
             return False
+        if "feedback" in name.words and not name.says("score") and {*map(number_or_none, values)} in ({-1}, {-1, 1}):
+            return True
         if name.says("score") or "feedback" in name.words:
             return all(map(is_truth, values)) and not table.most(column, lambda value: number_or_none(value) is not None)
         return table.most(column, is_truth)

@@ -92,6 +92,8 @@ def _question(table: Table, column: str, name: ColumnName, sides: Mapping[str, s
     texts = table.has_sentences(column)
     if table.is_serial(column):
         return
+    if column.startswith(tuple(f"{side}_" for side in sides.values())) and not name.says("score", "rank", "attribute", "against", "mark"):
+        return  # `response_0_sha256` describes one response
     said, asked = {str(value) for value in values}, {field: own for field, own in table.fields.items() if field in (*PROMPTS, "input")}
     if sides and (names_a_response(values, tuple(sides), tuple(sides.values())) or said == {*sides} or said == {"1", "2"}):
         yield Question(column, "winner", {"winner": column})

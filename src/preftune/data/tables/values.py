@@ -105,7 +105,10 @@ def cardinal(value: Any) -> Any:
 
 def truth(value: Any) -> bool | None:
     """Yes or no, as people and spreadsheets write it in several languages; None if it is missing. Raises ValueError."""
-    word = str(value).strip().lower().removeprefix("thumbs").strip(" _-")
+    word = str(value).strip().lower()
+    if word in ("-1", "-1.0"):  # a thumb down; below, the minus sign would be stripped as a separator
+        return False
+    word = word.removeprefix("thumbs").strip(" _-")
     if word in cell_words("yes") or word in cell_words("no"):
         return word in cell_words("yes")
     if is_missing(value):

@@ -1,0 +1,48 @@
+"""Read rows as revision 1 of the readers did, so that runs that were started with it resume with the same records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from preftune.data.dataset import Dropped
+from preftune.data.formats import several
+from preftune.data.formats.table import Format
+from preftune.data.reasons import RowError
+from preftune.data.records import Example
+
+LEGACY_REVISION = 1
+REVISION = 2
+"""Stored with each file's reading. Raise it when a file that could be read before gives other records, and undo the change here."""
+
+_TEXT_ONLY = {"alpaca": "output", "trl-completion": "completion", "trl-unpaired": "completion"}
+_WITH_LABEL_COLUMN = frozenset({
+    "trl-unpaired", "trl-completion", "sharegpt", "messages-response", "messages", "chatgpt", "gemini", "text", "alpaca", "paddlenlp",
+    "prompts-messages", "prompts-sharegpt",
+})  # fmt: skip
+
+
+def flip_negative_labels(row: Any, columns: Iterable[str]) -> Any:
+    """Revision 1 read the label -1 as true."""
+    if not isinstance(row, Mapping):
+        return row
+    return {**row, **{column: 1 for column in columns if str(row.get(column)).strip() in ("-1", "-1.0")}}
+
+
+def restore_row(row: Any, form: Format) -> Any:
+    """Return the row with which `form` gives the result of revision 1, which also refused numbers as responses."""
+    if not isinstance(row, Mapping):
+        return row
+    if form.name in _TEXT_ONLY and isinstance(row.get(_TEXT_ONLY[form.name]), int | float):
+        return RowError("wrong_type", f"{_TEXT_ONLY[form.name]} is a number, not text")
+    if form.name == "two-responses":
+        return flip_negative_labels(row, [column for column in row if column.startswith(("label_", "votes_"))])
+    return flip_negative_labels(row, ("label", "kto_tag") if form.name in _WITH_LABEL_COLUMN else ())
+
+
+def restore_record(record: Example | Dropped, form: Format) -> Example | Dropped:
+    """Revision 1 did not read the labels of responses in a list."""
+    if isinstance(record, Dropped) or form.parse not in (several.listed, several.pro):
+        return record
+    return replace(record, responses=tuple(replace(response, label=None) for response in record.responses))

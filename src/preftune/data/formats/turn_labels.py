@@ -1,0 +1,177 @@
+"""Labels and ratings inside the messages of a conversation: `{"role": "assistant", "content": ..., "feedback": "thumbs_down"}`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from preftune.data.formats.fields import Row
+from preftune.data.formats.turns import MARKS, is_learned, single_turns, turn_role, with_marks
+from preftune.data.tables.names import column_names, meanings, plain_name, read_name
+from preftune.data.tables.values import is_missing, is_truth, number_or_none, truth
+
+_CONVERSATION_COLUMNS = ("messages", "conversations", "contents")
+_LABEL_COLUMNS = ("label", "kto_tag")
+_MAX_DEPTH = 2
+
+
+class TurnFeedback(NamedTuple):
+    """The label and the score of one turn, and the paths of the fields that they were read from."""
+
+    label: bool | None
+    score: float | None
+    paths: frozenset[str]
+
+    @property
+    def is_given(self) -> bool:
+        """Whether the turn has a label or a score."""
+        return self.label is not None or self.score is not None
+
+
+@lru_cache(1 << 12)
+def is_feedback_name(name: str) -> bool:
+    """Whether a column or field of this name probably holds a label or a rating."""
+    if name in MARKS:
+        return False
+    parsed = read_name(name)
+    if parsed.says("fact", "annotator", "time", "reference"):
+        return False
+    if parsed.says("score", "rank", "label", "votes", "attribute") or _field_kind(name):
+        return True
+    is_flag = parsed.words[:1] == ("is",) or len(parsed.words) == 1
+    return is_flag and any(word in column_names("attribute") or meanings(word) & {"good", "bad"} for word in parsed.words)
+
+
+@lru_cache(1 << 12)
+def _field_kind(name: str) -> str | None:
+    """The vocabulary entry that lists this field of a message; None for a field that is not read."""
+    kinds = ("turn_label", "turn_negative_label", "turn_score")
+    return next((kind for kind in kinds if plain_name(name) in column_names(kind)), None)
+
+
+def iter_feedback_fields(fields: Mapping[str, Any], prefix: str = "", depth: int = 1) -> Iterator[tuple[str, Any]]:
+    """Yield (dotted path, value) of the fields that look like feedback, also one level down: `annotation.rating`."""
+    for name, value in fields.items():
+        if isinstance(value, Mapping) and depth < _MAX_DEPTH:
+            inner = list(iter_feedback_fields(value, f"{prefix}{name}.", depth + 1))
+            if inner:
+                yield from inner
+                continue
+        if is_feedback_name(str(name)) and not is_missing(value) and value not in ([], {}):
+            yield f"{prefix}{name}", value
+
+
+def read_turn_feedback(turn: Mapping[str, Any]) -> TurnFeedback:
+    """Read the label and the score of a turn. Where fields disagree, the negative label wins."""
+    labels, negative_flags = list[bool](), list[bool]()
+    score, paths = None, set[str]()
+    for path, value in iter_feedback_fields(turn):
+        name = path.rpartition(".")[2]
+        kind, number = _field_kind(name), number_or_none(value)
+        is_thumb = path == "annotation.rating"  # Open WebUI writes 1 and -1
+        if kind == "turn_score" and number is not None and not is_thumb:
+            if score is not None:
+                continue
+            score = number
+            if name == "rating" and number < 0:
+                labels.append(False)
+        elif kind == "turn_negative_label" and is_truth(value):
+            negative_flags.append(bool(truth(value)))
+        elif kind is not None and is_truth(value):
+            labels.append(bool(truth(value)))
+        else:
+            continue
+        paths.add(path)
+    return TurnFeedback(_combine_labels(labels, negative_flags), score, frozenset(paths))
+
+
+def _combine_labels(labels: list[bool], negative_flags: list[bool]) -> bool | None:
+    if any(negative_flags):
+        return False
+    if negative_flags and not any(labels):  # `thumbs_up: false, thumbs_down: false` is an unrated turn
+        return None
+    return all(labels) if labels else None
+
+
+def split_rated_turns(row: Row) -> list[Row]:
+    """Split a conversation with rated answers into one row for each answer, with that answer's `label` and `score`.
+
+    Earlier answers get `weight: 0`, so that each answer is trained on in its own row only. Other rows are returned as they are.
+    """
+    column = _conversation_column(row)
+    if column is None:
+        return [row]
+    turns = single_turns(row[column])
+    if not any(_is_answer(turn) and read_turn_feedback(turn).is_given for turn in turns):
+        return [row]
+    turns = with_marks(turns, row.get("loss_mask"))
+    ends = [index for index in range(len(turns)) if _ends_answer(turns, index)]
+    rows: list[Row] = []
+    first_learned = 0
+    for end in ends:
+        feedback = read_turn_feedback(turns[end])
+        if feedback.label is False:  # nor are the tool calls that led to a bad answer learned
+            first_learned = end
+        is_last = end == ends[-1]
+        context = [{**turn, "weight": 0} if _is_answer(turn) else turn for turn in turns[:first_learned]]
+        own_turns = turns[first_learned:] if is_last else turns[first_learned : end + 1]
+        part = {**row, column: context + own_turns, "loss_mask": None}
+        rows.append(_with_feedback(part, feedback, is_last=is_last))
+        first_learned = end + 1
+    return rows or [row]
+
+
+def split_rated_prompts(row: Row) -> list[Row]:
+    """As `split_rated_turns`, where only prompts are read: a conversation that ends with a question is one prompt."""
+    column = _conversation_column(row)
+    if column is None or not row[column] or not _is_answer(single_turns(row[column])[-1]):
+        return [row]
+    return split_rated_turns(row)
+
+
+def _conversation_column(row: Row) -> str | None:
+    column = next((name for name in _CONVERSATION_COLUMNS if name in row), None)
+    return column if column is not None and isinstance(row[column], list) else None
+
+
+def _is_answer(turn: Any) -> bool:
+    return isinstance(turn, Mapping) and turn_role(turn) == "assistant"
+
+
+def _ends_answer(turns: list[Any], index: int) -> bool:
+    """Whether this turn is learned, and is rated or the last assistant turn before the user speaks again."""
+    if not _is_answer(turns[index]) or not is_learned(turns[index]):
+        return False
+    if read_turn_feedback(turns[index]).is_given:
+        return True
+    later_roles = (turn_role(turn) for turn in turns[index + 1 :] if isinstance(turn, Mapping))
+    return next((role for role in later_roles if role in ("user", "assistant")), "user") == "user"
+
+
+def _with_feedback(row: dict[str, Any], feedback: TurnFeedback, *, is_last: bool) -> Row:
+    """Add a turn's feedback to its row. The row's own score and positive label are those of the last answer."""
+    row_labels = [truth(row[name]) for name in _LABEL_COLUMNS if is_truth(row.get(name))]
+    label = feedback.label
+    if False in row_labels and (is_last or label is None):
+        label = False
+    if label is not None or not is_last:
+        row |= {"label": label, "kto_tag": None}
+    if feedback.score is not None or not is_last:
+        row["score"] = feedback.score
+    return row
+
+
+def find_unread_feedback(row: Row, *, reads_turns: bool) -> set[str]:
+    """Return the paths of feedback in the row's messages that no record has. `reads_turns`: the row is split by `split_rated_turns`."""
+    unread = set[str]()
+    read_column = _conversation_column(row) if reads_turns else None
+    for column, value in row.items():
+        for turn in single_turns(value) if isinstance(value, list) else [value]:
+            if not isinstance(turn, Mapping) or turn_role(turn) is None:
+                continue
+            paths = {path for path, _ in iter_feedback_fields(turn)}
+            if paths and column == read_column and _is_answer(turn):
+                paths -= read_turn_feedback(turn).paths
+            unread |= {f"{column}.{path}" for path in paths}
+    return unread
