@@ -16,7 +16,9 @@ ROW = {"q": "Hi", "good": "Hello!", "bad": "Go.", "system": "v3"}
 MAPPINGS = {
     "example_model_solutions": "question, ground_truth",
     "zhen_3raters": "source, target",
+    **{f"ratings_{split}": "question, answer.text" for split in ("train", "valid", "test")},
     # without a column that is a prompt, or a right response
+    **{f"questions_{split}": "question, COLUMN" for split in ("train", "valid", "test")},
     "nemo_test-rm": "text, COLUMN",
     "gpt4_scores": "instruction, gpt4_feedback.0",
     "question": "turns.0, reference.0",

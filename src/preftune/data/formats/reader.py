@@ -219,7 +219,8 @@ def _read_file(
         def reread() -> Iterator[SourceRow]:
             return islice(joined_turns(file.rows(), columns or {})[0] if join else file.rows(), limit)
 
-        late_columns = [name for name in parsed.sample.columns if name not in SampledRows(row for _, row in first).columns]
+        early_columns = SampledRows(row for _, row in first).columns
+        late_columns = [name for name in parsed.sample.columns if name not in early_columns]
         if (completed := add_late_labels(how, late_columns, reread)) is not None:
             how, parsed = completed, _parse_rows(reread(), completed, file.name, prompts, images)
     examples, dropped, sample = parsed.examples, parsed.dropped, parsed.sample

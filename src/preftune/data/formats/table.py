@@ -163,7 +163,8 @@ _FORMATS = (
     Format("paddlenlp", "PaddleNLP SFT data", ("src", "tgt"), single.src_tgt),
     Format("advertisegen", "AdvertiseGen", ("content", "summary"), single.advertise_gen),
     Format("question-answer", "worked answers (GSM8K)", ("question", "answer"), single.question_answer,
-           shape=lambda row: isinstance(row["question"], str | list | None) and not (single.is_worked(row) or choices.names_choice(row))),
+           shape=lambda row: isinstance(row["question"], str | list | None) and not isinstance(row["answer"], Mapping)
+           and not (single.is_worked(row) or choices.names_choice(row))),
 )  # fmt: skip
 FORMATS = {row.name: row for row in _FORMATS}
 """The first format that recognises a row is used, so specific formats come first."""

@@ -100,7 +100,7 @@ def split_rated_turns(row: Row) -> list[Row]:
     Earlier answers get `weight: 0`, so that each answer is trained on in its own row only. Other rows are returned as they are.
     """
     column = _conversation_column(row)
-    if column is None:
+    if column is None or not _has_extra_fields(row[column]):
         return [row]
     turns = single_turns(row[column])
     if not any(_is_answer(turn) and read_turn_feedback(turn).is_given for turn in turns):
@@ -135,6 +135,11 @@ def _conversation_column(row: Row) -> str | None:
     return column if column is not None and isinstance(row[column], list) else None
 
 
+def _has_extra_fields(turns: list[Any]) -> bool:
+    """Whether any turn has more than a role and a text. Most data has none, and is not searched for feedback."""
+    return any(isinstance(turn, dict) and len(turn) > 2 for turn in turns)
+
+
 def _is_answer(turn: Any) -> bool:
     return isinstance(turn, Mapping) and turn_role(turn) == "assistant"
 
@@ -167,7 +172,10 @@ def find_unread_feedback(row: Row, *, reads_turns: bool) -> set[str]:
     unread = set[str]()
     read_column = _conversation_column(row) if reads_turns else None
     for column, value in row.items():
-        for turn in single_turns(value) if isinstance(value, list) else [value]:
+        turns = value if isinstance(value, list) else [value]
+        if not _has_extra_fields(turns):
+            continue
+        for turn in single_turns(turns):
             if not isinstance(turn, Mapping) or turn_role(turn) is None:
                 continue
             paths = {path for path, _ in iter_feedback_fields(turn)}

@@ -279,7 +279,7 @@ class _Conversion:
         if target.takes == "records":
             return [record]
         if is_outscored(record, self.best):
-            self.left_out["with a lower score than another response to the same prompt"] += 1
+            self.left_out[t("with a lower score than another response to the same prompt")] += 1
             return []
         parts = _pairs(record) if self.pairs else _singles(record, self.labelled)
         if not parts:
@@ -289,7 +289,7 @@ class _Conversion:
         if self.pairs:
             self.lost["tied or unjudged pair"] += len(record.responses) * (len(record.responses) - 1) // 2 - len(parts)
         else:
-            self.lost["response without a label"] += len(record.responses) - len(parts)
+            self.lost[t("response without a label")] += len(record.responses) - len(parts)
         if isinstance(record.prompt, str) and not target.plain:
             self.lost["plain prompt (now a user turn)"] += len(parts)
             parts = [replace(part, prompt=(Message("user", record.prompt),)) for part in parts]

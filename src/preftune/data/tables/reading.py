@@ -293,6 +293,7 @@ def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
     said = said or [column for column in short if column not in table.fields.values()]
     if not 1 < len(said) <= len(LETTERS):
         likely = [*(column for column, name in free.items() if name.role == "response" and "." not in column), *said]
+        likely += [column for column, name in free.items() if name.says("response") and column.endswith((".text", ".content"))]
         table.take({"completion": likely[0] if likely else near("response", "reference", "label")})
         return _with_judgements(table, rows)
     first, second = said[:2]
