@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import random
 import shutil
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,10 +17,24 @@ from preftune.cli.main import run
 from preftune.config.run import RunConfig
 from preftune.data import formats
 from preftune.data.formats.identity import prompt_key
-from preftune.data.held_out import is_held_out, read_splits, shares, split, trained_on, unseen
+from preftune.data.held_out import (
+    TrainedOn,
+    about_training,
+    describe_leaks,
+    divided_by,
+    for_evaluation,
+    is_held_out,
+    read_splits,
+    shares,
+    split,
+    trained_on,
+    unseen,
+)
+from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.feedback.methods import split as split_of_app
 from preftune.methods import find
+from preftune.runs.manifest import read_manifest
 from tests import tiny
 
 
@@ -92,7 +108,13 @@ def test_a_prompt_is_on_the_same_side_whatever_the_order_the_other_rows_and_the_
     random.Random(7).shuffle(examples)
     assert side(examples, 0.2) == held and side(examples[:90], 0.2) == held & set(map(prompt_key, examples[:90]))
     assert side(examples, 0.1) < held < side(examples, 0.5), "a larger share holds out the same prompts and more"
-    assert held == {prompt_key(one) for one in split_of_app(examples)[1]} == {key for key in side(examples, 0.9) if int(key, 16) % 5 == 0}
+    assert held == {prompt_key(one) for one in split_of_app(examples)[1]}
+
+
+def test_the_rule_of_earlier_projects_holds_out_every_prompt_key_that_five_divides() -> None:
+    examples = formats.read("sample:hh_pairs").examples
+    held_out = split_of_app(examples, "prompt")[1]
+    assert held_out == [example for example in examples if int(prompt_key(example), 16) % 5 == 0] != split_of_app(examples)[1]
 
 
 def test_the_share_of_prompts_that_is_held_out_is_as_wanted() -> None:
@@ -186,3 +208,97 @@ def test_what_a_model_was_trained_on_before_counts_too(trained: Path, tmp_path: 
     before, after = trained_on(trained / "1"), trained_on(tmp_path / "run" / "final")
     assert before is not None and after is not None and before.keys < after.keys
     assert all(one in after for one in formats.read(other).examples)
+
+
+def test_evaluating_a_larger_fraction_leaves_out_the_prompts_that_were_trained_on(
+    trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    data = trained / "pairs.jsonl"
+    examples = formats.read(data).examples
+    held_out = split(examples, 0.3)[1]
+    assert len(split(examples, 0.7)[1]) > len(held_out)
+    kept, _ = evaluated(capsys, tmp_path / "figures.json", trained / "1", data, "--eval-fraction", "0.7")
+    assert kept == len(held_out)
+    TrainedOn.of(examples).write(tmp_path)
+    with pytest.raises(UserError, match="trained on all of these prompts"):
+        for_evaluation(examples, str(tmp_path), 0.3, 0)
+
+
+def test_evaluate_reports_variants_of_training_prompts(trained: Path) -> None:
+    learned, held_out = split(formats.read(trained / "pairs.jsonl").examples, 0.3)
+    variants = [replace(example, prompt=example.question.lower().rstrip("?")) for example in (*learned[:4], *held_out[:3])]
+    assert about_training(variants, str(trained / "1")) == [
+        "4 of these 7 prompts start with the same question as a prompt that the model was trained on."
+    ]
+
+
+def test_evaluate_reports_near_duplicates_across_the_split(tmp_path: Path) -> None:
+    examples = [Example(f"{start} is the river r{n} near town t{n}?", ()) for n in range(60) for start in ("How long", "How wide")]
+    train, held_out = split(examples, 0.3)
+    TrainedOn.of(train).write(tmp_path)
+    rivers = {example.question[9:] for example in train}
+    leaked = sum(example.question[9:] in rivers for example in held_out)
+    (line,) = for_evaluation(examples, str(tmp_path), 0.3, 0)[1]
+    assert line.startswith(f"Near-duplicates: {leaked} of {len(held_out)} held-out prompts")
+
+
+def copy_as_earlier_release(source: Path, target: Path, rule: str | int) -> list[Example]:
+    """Copy a run and rewrite its files as the release with this split rule wrote them. Return its held-out records."""
+    shutil.copytree(source, target)
+    manifest = json.loads((target / "run.json").read_text())
+    del manifest["split"]
+    manifest["rules"] = 2 if rule == "prompt" else 1
+    (target / "run.json").write_text(json.dumps(manifest))
+    examples = formats.read(manifest["config"]["data"]["path"]).examples
+    if rule == "prompt":
+        held_out = [example for example in examples if is_held_out(prompt_key(example), 0.3)]
+    else:
+        held_out = formats.split_by_prompt(examples, 0.3, int(rule))[1]
+    keys = bytes.fromhex("".join(prompt_key(example)[:12] for example in examples if example not in held_out))
+    for folder in (target, target / "final"):
+        (folder / "trained_on.json").unlink()
+        if rule == "prompt":
+            content = {"format": 1, "known": True, "prompts": base64.b64encode(keys).decode()}
+            (folder / "trained_on.json").write_text(json.dumps(content))
+    return held_out
+
+
+@pytest.mark.parametrize("rule", ["prompt", 1])
+def test_runs_and_models_of_earlier_releases_keep_their_split(rule: str | int, trained: Path, tmp_path: Path) -> None:
+    old, data = tmp_path / "seed-1", str(trained / "pairs.jsonl")
+    expected = copy_as_earlier_release(trained / "1", old, rule)
+    examples = formats.read(data).examples
+
+    def held_out_by(**settings: object) -> list[Example]:
+        return list(read_splits(config(data=data, eval_fraction=0.3, seed=1, **settings)).held_out.examples)
+
+    assert held_out_by(output=str(old)) == expected, "resumed"
+    assert held_out_by(output=str(tmp_path / "seed-2")) == expected, "added to the sweep"
+    assert held_out_by(model=str(old / "final")) == expected, "continued from the model"
+    assert for_evaluation(examples, str(old / "final"), 0.3, 0)[0] == list(unseen(old).held_out) == expected
+    assert held_out_by(output=str(tmp_path / "other")) == held_out_by(output=str(old), restart=True) == split(examples, 0.3)[1] != expected
+    assert divided_by(read_manifest(old)) != divided_by(read_manifest(trained / "1")), "reports do not rank them together"
+
+
+@pytest.mark.long
+def test_a_run_from_an_earlier_model_passes_its_split_on(trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    expected = copy_as_earlier_release(trained / "1", tmp_path / "old", "prompt")
+    data, output = trained / "pairs.jsonl", tmp_path / "new"
+    words = [f"model={tmp_path / 'old' / 'final'}", f"data={data}", f"output={output}", "eval_fraction=0.3", "show_responses=0"]
+    for steps in (1, 2):  # the second call resumes
+        assert run(["train", "sft", *words, f"max_steps={steps}"]) == 0
+        assert read_manifest(output).split == "prompt"
+    assert "held out by their exact text" in "".join(capsys.readouterr())
+    assert for_evaluation(formats.read(data).examples, str(output / "final"), 0.3, 0)[0] == expected
+
+
+def test_training_warns_of_near_duplicates_and_of_what_the_starting_model_has_seen(trained: Path, tmp_path: Path) -> None:
+    data = write(tmp_path / "a.jsonl", 30)
+    learned = unseen(trained / "1").learned
+    other = tmp_path / "other.jsonl"
+    rows = [{"prompt": prompt, "completion": "yes"} for prompt in ("A 7!", "a 8", learned[0].question, "Something new")]
+    other.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    repeated, similar, seen = describe_leaks(read_splits(config(data=data, eval_data=str(other))), str(trained / "1" / "final"))
+    assert repeated.startswith("1 of 4 held-out prompts are also in the training data")
+    assert similar.startswith("Near-duplicates: 1 of 3") and f"{other}:1 and {data}:8" in similar
+    assert seen == "The starting model was trained on 1 of 4 held-out prompts."

@@ -1,12 +1,14 @@
 """Which records are held out: those that a run trains on, those that it keeps for evaluations, and what a model was trained on.
 
-A prompt's own hash decides on which side it is: it is the same one with every seed, file order and number of other rows. Each run writes
-down the prompts that it learns from, and its model carries them along.
+The hash of a record's normalised first user turn (`prompt_groups`) decides its side, whatever the seed and the file order.
+Runs, models and feedback projects of earlier releases keep their `SplitRule`. Each run writes down the prompts that it
+learns from, and its model carries them along.
 """
 
 from __future__ import annotations
 
 import base64
+import glob
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -22,13 +24,15 @@ from preftune.data.formats import reader
 from preftune.data.formats.files import left_out
 from preftune.data.formats.identity import prompt_key, split_by_prompt
 from preftune.data.lineage import from_ranges
+from preftune.data.near_duplicates import find_near_duplicates
+from preftune.data.prompt_groups import find_questions, first_question
 from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.language import listed, t
 from preftune.runs.card import is_ours
 from preftune.runs.directory import FINAL
 from preftune.runs.durable import replace_file
-from preftune.runs.manifest import RunManifest, read_manifest
+from preftune.runs.manifest import RunManifest, SplitRule, read_manifest
 
 HELD_OUT = "held-out"
 """In the place of a file with prompts: those that a run held out."""
@@ -36,11 +40,12 @@ FIFTH = 0.2
 """The share that the web app holds out."""
 TRAINED_ON = "trained_on.json"
 """In the folder of a run and of its model: short hashes of the prompts that the model was trained on."""
+DEFAULT_RULE: SplitRule = "first_turn"
 _DIGITS = 12
 
 
 def is_held_out(key: str, share: float = FIFTH) -> bool:
-    """Whether the prompt with this `prompt_key` is held out when `share` of all prompts is.
+    """Whether the prompt with this key from `split_keys` is held out when `share` of all prompts is.
 
     A larger share holds out the same prompts and more. For a fifth it is every key that 5 divides, as the app has always done it.
     """
@@ -48,20 +53,84 @@ def is_held_out(key: str, share: float = FIFTH) -> bool:
     return (fifth + 5 * rest / 2**64) / 5 < share
 
 
-def split(examples: Iterable[Example], share: float, seed: int | None = None) -> tuple[list[Example], list[Example]]:
-    """(training, held-out) records: about `share` of the prompts is held out, and at least one prompt is on each side.
+def split_keys(examples: Sequence[Example], rule: SplitRule = DEFAULT_RULE) -> list[str]:
+    """Return a key for each record. Records with the same key are on the same side of every split."""
+    if rule == "first_turn":
+        keys = [question.key for question in find_questions(examples)]
+        if len(set(keys)) > 1:
+            return keys
+    return [prompt_key(example) for example in examples]
 
-    With a `seed` they are divided as in releases until 82972ff.
-    """
+
+def split(examples: Iterable[Example], share: float, rule: SplitRule = DEFAULT_RULE) -> tuple[list[Example], list[Example]]:
+    """(training, held-out) records: about `share` of the prompts is held out, and at least one prompt is on each side."""
     examples = list(examples)
-    if seed is not None or not 0 < share < 1 or len(prompts := set(map(prompt_key, examples))) < 2:  # these are refused there
-        return split_by_prompt(examples, share, seed or 0)
-    out = {key for key in prompts if is_held_out(key, share)} or {min(prompts)}
-    out -= {max(prompts)} if out == prompts else set()
+    if isinstance(rule, int):
+        return split_by_prompt(examples, share, rule)
+    keys = split_keys(examples, rule)
+    groups = set(keys)
+    if not 0 < share < 1 or len(groups) < 2:
+        return split_by_prompt(examples, share, 0)  # raises the error for either mistake
+    out = {key for key in groups if is_held_out(key, share)} or {min(groups)}
+    if out == groups:
+        out.remove(max(groups))
     sides: tuple[list[Example], list[Example]] = [], []
-    for example in examples:
-        sides[prompt_key(example) in out].append(example)
+    for example, key in zip(examples, keys, strict=True):
+        sides[key in out].append(example)
     return sides
+
+
+def split_with_seed(examples: Sequence[Example], share: float, seed: int) -> tuple[list[Example], list[Example]]:
+    """Like `split`, but hold out exactly `share` of the groups, chosen by `seed`. Adding records can move others."""
+    keys = split_keys(examples)
+    # A group is named after its first prompt key, so data without variants is split exactly as by `split_by_prompt`.
+    names: dict[str, str] = {}
+    for name, key in sorted(zip(map(prompt_key, examples), keys, strict=True)):
+        names.setdefault(key, name)
+    name_by_record = {id(example): names[key] for example, key in zip(examples, keys, strict=True)}
+    return split_by_prompt(examples, share, seed, lambda example: name_by_record[id(example)])
+
+
+def recorded_split_rule(run: RunManifest) -> SplitRule:
+    """Return the rule with which a run began."""
+    if run.split is not None:
+        return run.split
+    return int(run.config["seed"]) if run.rules == 1 else "prompt"
+
+
+def choose_split_rule(config: RunConfig) -> SplitRule:
+    """Return the split rule of a run.
+
+    A resumed run keeps its own. A new run takes that of its sweep, to stay comparable with the other runs, or that of its
+    starting model, which another rule would evaluate on prompts that it was trained on.
+    """
+    output = Path(config.output)
+    begun = None if config.restart else read_manifest(output)
+    if begun is not None:
+        return recorded_split_rule(begun)
+    if config.eval_data is not None or not config.eval_fraction:
+        return DEFAULT_RULE
+    if sibling := _find_sweep_sibling(config):
+        return config.seed if sibling.rules == 1 else recorded_split_rule(sibling)
+    start = trained_on(Path(config.model))
+    if start is None or start.rule is None:
+        return DEFAULT_RULE
+    return start.rule
+
+
+def _find_sweep_sibling(config: RunConfig) -> RunManifest | None:
+    """Return another run of the same sweep: one on the same data in a neighbouring folder named `setting-value`."""
+    output = Path(config.output)
+    setting = output.name.partition("-")[0]
+    if setting.partition(".")[0] not in type(config).model_fields:
+        return None
+    for folder in sorted(output.parent.glob(f"{glob.escape(setting)}-*")):
+        run = None
+        with suppress(UserError):  # a file of another program
+            run = read_manifest(folder)
+        if run and folder != output and run.config.get("data", {}).get("path") == list(config.data.path):
+            return run
+    return None
 
 
 @dataclass(frozen=True)
@@ -106,7 +175,11 @@ def read_splits(
         held_out_sets = read_sets(config.eval_data, read_as=_as_before(begun, config, "eval_data"))
         held_out, notices = _mixed(held_out_sets, config.eval_data, "Held-out records")
     elif config.eval_fraction:
-        _, held = split([example for dataset in sets for example in dataset.examples], config.eval_fraction, seed_of(begun))
+        rule = choose_split_rule(config)
+        _, held = split([example for dataset in sets for example in dataset.examples], config.eval_fraction, rule)
+        if begun is None and rule != DEFAULT_RULE:
+            text = "Prompts are held out by their exact text, as in the earlier release that trained the starting model or began the sweep."
+            notices.append(t(text))
         out = {id(example) for example in held}
         held_out = Dataset(tuple(held), joined(sets).format)
         sets = [replace(dataset, examples=tuple(example for example in dataset.examples if id(example) not in out)) for dataset in sets]
@@ -125,6 +198,46 @@ def read_splits(
         notices.append(t(text, config.eval_limit, len(held_out.examples)))
         held_out = replace(held_out, examples=_spread(held_out.examples, config.eval_limit))
     return Splits(train, held_out, about_training + notices)
+
+
+def describe_leaks(splits: Splits, model: str) -> list[str]:
+    """Return warnings about held-out prompts that the run, or its starting `model`, has seen in the same or a similar form."""
+    if splits.held_out is None:
+        return []
+    train_keys = {prompt_key(example) for example in splits.train.examples}
+    held_out = {prompt_key(example): example for example in splits.held_out.examples}
+    lines = []
+    if repeated := len(train_keys & held_out.keys()):
+        text = "{n:,} of {all:,} held-out prompts are also in the training data: evaluations say less about new prompts."
+        lines.append(t(text, repeated, len(held_out)))
+    others = [example for key, example in held_out.items() if key not in train_keys]
+    lines += describe_near_duplicates(splits.train.examples, others)
+    start = trained_on(Path(model)) or TrainedOn()
+    if seen := sum(example in start for example in held_out.values()):
+        lines.append(t("The starting model was trained on {n:,} of {all:,} held-out prompts.", seen, len(held_out)))
+    return lines
+
+
+def describe_near_duplicates(train: Sequence[Example], held_out: Sequence[Example]) -> list[str]:
+    """Return warnings about held-out prompts that have a near-duplicate, or their opening, in the training data."""
+    found = find_near_duplicates(train, list({prompt_key(example): example for example in held_out}.values()))
+    lines = []
+    if found.pairs:
+        example, twin = found.pairs[0]
+        text = (
+            "Near-duplicates: {n:,} of {all:,} held-out prompts checked closely resemble a training prompt, such as "
+            "{first} and {second}. Results on them may be too optimistic."
+        )
+        lines.append(t(text, len(found.pairs), found.checked, _locate(example), _locate(twin)))
+    if found.with_common_opening:
+        text = "{n:,} of {all:,} held-out prompts checked share a common first turn with many others; only the rest of them is new."
+        lines.append(t(text, found.with_common_opening, found.checked))
+    return lines
+
+
+def _locate(example: Example) -> str:
+    """Return the record's file and line, or the start of its question if it is from no file."""
+    return example.where or repr(first_question(example).text[:60])
 
 
 def _as_before(begun: RunManifest | None, config: RunConfig, section: Literal["data", "eval_data"]) -> Mapping[str, ReadAs]:
@@ -176,17 +289,12 @@ def _spread(examples: Sequence[Example], count: int) -> tuple[Example, ...]:
 # --- what a model was trained on ------------------------------------------------------------------------------------------------
 
 
-def seed_of(run: RunManifest | None) -> int | None:
-    """The seed by which a run of a release until 82972ff divides its data; None for later ones."""
-    return run.config["seed"] if run and run.rules == 1 else None
-
-
 def divided_by(run: RunManifest) -> str:
     """What decides which records a run holds out: its settings, and the content of its files."""
     section = "eval_data" if run.config.get("eval_data") else "data"
     files = [sha for names, sha in sorted(run.data.items()) if {*names.split(", ")} <= {*run.config[section]["path"]}]
     share = run.config.get("eval_fraction") if section == "data" else None
-    return json.dumps([run.config[section], share, share and seed_of(run), run.config.get("eval_limit"), files], sort_keys=True)
+    return json.dumps([run.config[section], share, share and recorded_split_rule(run), run.config.get("eval_limit"), files], sort_keys=True)
 
 
 @dataclass(frozen=True)
@@ -196,22 +304,53 @@ class TrainedOn:
     keys: frozenset[str] = frozenset()
     known: bool = True
     """Whether these are all."""
-    seed: int | None = None
-    """As `seed_of`."""
+    rule: SplitRule | None = None
+    """The rule by which its last run held records out; None if that is not known."""
+    questions: frozenset[str] = frozenset()
+    """Keys of the normalised first user turns. Releases until c55b97f5 did not record them."""
 
     @classmethod
-    def of(cls, examples: Iterable[Example], start: str = "", seed: int | None = None) -> TrainedOn:
+    def of(cls, examples: Iterable[Example], start: str = "", rule: SplitRule = DEFAULT_RULE) -> TrainedOn:
         """What a model learned from these records, and before from those of the model from which it started."""
+        examples = list(examples)
         before = (trained_on(Path(start)) if start else None) or cls()
-        return cls(before.keys | {prompt_key(example)[:_DIGITS] for example in examples}, before.known, seed)
+        keys = {prompt_key(example)[:_DIGITS] for example in examples}
+        questions = {question.key[:_DIGITS] for question in find_questions(examples) if not question.after_common_opening}
+        return cls(before.keys | keys, before.known, rule, before.questions | questions)
+
+    def has_variant_of(self, example: Example) -> bool:
+        """Whether the model was trained on the record's first question, but not on its exact prompt."""
+        return example not in self and first_question(example).key[:_DIGITS] in self.questions
 
     def __contains__(self, example: Example) -> bool:
         return prompt_key(example)[:_DIGITS] in self.keys
 
     def write(self, folder: Path) -> None:
         """Write them to `folder`, for `trained_on`."""
-        keys = base64.b64encode(bytes.fromhex("".join(sorted(self.keys)))).decode()
-        replace_file(folder / TRAINED_ON, json.dumps({"format": 1, "known": self.known, "prompts": keys}).encode())
+        content = {
+            "format": 1,
+            "known": self.known,
+            "prompts": _encode_keys(self.keys),
+            "split": self.rule,
+            "questions": _encode_keys(self.questions),
+        }
+        replace_file(folder / TRAINED_ON, json.dumps(content).encode())
+
+    @classmethod
+    def read(cls, file: Path) -> TrainedOn:
+        """Read a file that `write` made, in this or an earlier release."""
+        content = json.loads(file.read_text())
+        questions = _decode_keys(content.get("questions", ""))
+        return cls(_decode_keys(content["prompts"]), content["known"], content.get("split", "prompt"), questions)
+
+
+def _encode_keys(keys: Iterable[str]) -> str:
+    return base64.b64encode(bytes.fromhex("".join(sorted(keys)))).decode()
+
+
+def _decode_keys(encoded: str) -> frozenset[str]:
+    digits = base64.b64decode(encoded).hex()
+    return frozenset(digits[start : start + _DIGITS] for start in range(0, len(digits), _DIGITS))
 
 
 def pass_on(model: Path, folder: Path) -> None:
@@ -232,29 +371,28 @@ def trained_on(model: Path) -> TrainedOn | None:
         if run and Path(run.config.get("model", "none")).expanduser().absolute() == place:  # the run began with this model
             continue
         if (file := folder / TRAINED_ON).is_file():
-            content = json.loads(file.read_text())
-            keys = base64.b64decode(content["prompts"]).hex()
-            return TrainedOn(frozenset(keys[at : at + _DIGITS] for at in range(0, len(keys), _DIGITS)), content["known"])
+            return TrainedOn.read(file)
         if run:
             return _of_earlier(run)
-    return TrainedOn(known=False, seed=0) if is_ours(place) else None
+    return TrainedOn(known=False) if is_ours(place) else None
 
 
 def _of_earlier(run: RunManifest) -> TrainedOn:
     """What a run of a release until 82972ff learned from, by its data. If this is gone or changed, nobody knows."""
+    rule = recorded_split_rule(run)
     try:
         read = _whole(run, "data")
     except (UserError, ValueError):  # also data of another kind, as that of image models
-        return TrainedOn(known=False, seed=seed_of(run))
+        return TrainedOn(known=False, rule=rule)
     changed = [name for one in read for name, sha in one.hashes.items() if run.data.get(name, sha) != sha and "feedback:" not in name]
     if changed:
-        return TrainedOn(known=False, seed=seed_of(run))
+        return TrainedOn(known=False, rule=rule)
     examples = [example for one in read for example in one.examples]
     if run.judgements:  # they name what it learned from, however many there are today
         examples = [example for example in examples if _learned(example, run)]
     elif not run.config.get("eval_data") and run.config.get("eval_fraction"):
-        examples, _ = split(examples, run.config["eval_fraction"], seed_of(run))
-    return TrainedOn.of(examples, run.config["model"], seed_of(run))
+        examples, _ = split(examples, run.config["eval_fraction"], rule)
+    return TrainedOn.of(examples, run.config["model"], rule)
 
 
 def _learned(example: Example, run: RunManifest) -> bool:
@@ -308,22 +446,32 @@ def for_evaluation(examples: Sequence[Example], model: str, share: float | None,
 
     With `share` they are the held-out ones among them: not only by its prompt, but also as this model never learned from them.
     """
-    if share is not None:
-        trained = trained_on(Path(model)) or TrainedOn()
-        held_out = split(examples, share, seed if seed and trained.seed is not None else trained.seed)[1]
-        examples = [example for example in held_out if example not in trained]
-        if not examples:
-            raise UserError("the model was trained on all of these prompts", where="data", fix="Give others.")
-    return list(examples), about_training(examples, model)
+    if share is None:
+        return list(examples), about_training(examples, model)
+    trained = trained_on(Path(model)) or TrainedOn(rule=DEFAULT_RULE)
+    rule = trained.rule
+    if rule is None or (isinstance(rule, int) and seed):  # releases until 82972ff split by the seed of the command
+        rule = seed
+    held_out = [example for example in split(examples, share, rule)[1] if example not in trained]
+    if not held_out:
+        raise UserError("the model was trained on all of these prompts", where="data", fix="Give others.")
+    learned = [example for example in examples if example in trained]
+    return held_out, about_training(held_out, model) + describe_near_duplicates(learned, held_out)
 
 
 def about_training(examples: Sequence[Example], model: str) -> list[str]:
-    """A line where a model was trained on some of these prompts, or where nobody knows."""
+    """Lines where a model was trained on some of these prompts or on variants of them, or where nobody knows."""
     trained = trained_on(Path(model))
     if trained is None:
         return []
     if not trained.known:
         return [t("It is not known on which of these prompts the model was trained: its data is gone or has changed.")]
-    prompts = {prompt_key(example): example in trained for example in examples}
-    text = "The model was trained on {n:,} of these {all:,} prompts, so the figures say less about new ones."
-    return [t(text, count, len(prompts))] if (count := sum(prompts.values())) else []
+    prompts = {prompt_key(example): example for example in examples}.values()
+    lines = []
+    if exact := sum(example in trained for example in prompts):
+        text = "The model was trained on {n:,} of these {all:,} prompts, so the figures say less about new ones."
+        lines.append(t(text, exact, len(prompts)))
+    if variants := sum(map(trained.has_variant_of, prompts)):
+        text = "{n:,} of these {all:,} prompts start with the same question as a prompt that the model was trained on."
+        lines.append(t(text, variants, len(prompts)))
+    return lines

@@ -33,6 +33,8 @@ SAFE_WAL = (3, 51, 3)
 """Older versions of SQLite can damage a write-ahead log when two connections write at once."""
 LOCK = 0x70726566
 """The number of the project's lock in PostgreSQL."""
+SPLIT_SETTING = "split"
+"""The rule by which the project holds questions out. Projects of releases until c55b97f5 do not have it."""
 FEW = 2000
 """So many judgements are read sooner than a process starts."""
 
@@ -189,6 +191,9 @@ def _migrate(connection: Connection, project: str) -> None:
     if version and version not in {script.revision for script in ScriptDirectory.from_config(config).walk_revisions()}:
         raise UserError("the project was made by a newer version of Preftune", where=_shown(project), fix="Update Preftune.")
     command.upgrade(config, "head")
+    if version is None:
+        with connection.begin():
+            connection.execute(insert_new(connection, settings).values(name=SPLIT_SETTING, value="first_turn").on_conflict_do_nothing())
 
 
 def _shown(project: str) -> str:

@@ -6,19 +6,23 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean, median
+from typing import Any
 
 import numpy as np
+from sqlalchemy import Engine
 
 from preftune.data import held_out
 from preftune.data.formats.identity import prompt_key
 from preftune.data.formats.order import strict_pairs
 from preftune.data.held_out import FIFTH
 from preftune.data.packing.tokenized_record import TokenizedRecord, judgements
-from preftune.data.records import Example, Response
+from preftune.data.records import FACTS, Example, Message, Response
 from preftune.data.tables.values import is_picture
 from preftune.errors import UserError
+from preftune.feedback.database import SPLIT_SETTING, setting
 from preftune.language import t
 from preftune.methods import METHODS
+from preftune.runs.manifest import SplitRule
 from preftune.training.suggested import FOR_FEW, FOR_TONE
 
 ON_A_LAPTOP: Mapping[str, str] = {**FOR_FEW, "ability_test": "true"}
@@ -133,11 +137,33 @@ def _has_pictures(example: Example) -> bool:
     return bool(example.responses) and all(is_picture(response.text) for response in example.responses)
 
 
-def split(records: Sequence[Example]) -> tuple[list[Example], list[Example]]:
+def project_split_rule(engine: Engine) -> SplitRule:
+    """Return the rule by which a project holds questions out: the one of the release that created it."""
+    return "first_turn" if setting(engine, SPLIT_SETTING) == "first_turn" else "prompt"
+
+
+def select_training_prompts(prompts: Sequence[Any], rule: SplitRule) -> list[Any]:
+    """Return the stored prompts (text, or turns as JSON) that are not held out."""
+    examples = [Example(_to_turns(prompt), ()) for prompt in prompts]
+    keys = held_out.split_keys(examples, rule)
+    return [prompt for prompt, key in zip(prompts, keys, strict=True) if not held_out.is_held_out(key)]
+
+
+def _to_turns(prompt: Any) -> str | tuple[Message, ...]:
+    if isinstance(prompt, str):
+        return prompt
+    turns = []
+    for turn in prompt:
+        extra = {FACTS: turn[FACTS]} if FACTS in turn else {}
+        turns.append(Message(turn["role"], turn["content"], extra))
+    return tuple(turns)
+
+
+def split(records: Sequence[Example], rule: SplitRule = held_out.DEFAULT_RULE) -> tuple[list[Example], list[Example]]:
     """Records to train on, and held-out ones, which no model of a project has seen."""
     if len(set(map(prompt_key, records))) < 5:
         raise UserError("there are too few different questions to train on", fix="Judge at least 20, better 50.")
-    return held_out.split(records, FIFTH)
+    return held_out.split(records, FIFTH, rule)
 
 
 def _judged(example: Example) -> TokenizedRecord:

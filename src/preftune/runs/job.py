@@ -24,7 +24,7 @@ from preftune.runs.directory import CHECKPOINTS, FINAL, RunDirectory
 from preftune.runs.distributed import Processes
 from preftune.runs.durable import failpoint
 from preftune.runs.hub import commit_of
-from preftune.runs.manifest import RUN_FILE, RunManifest, RunSession
+from preftune.runs.manifest import RUN_FILE, RunManifest, RunSession, SplitRule
 from preftune.runs.metrics import Kind
 from preftune.runs.signals import NOTHING, NOTICE, GracefulStop, Stopped
 from preftune.runs.tracking.trackers import Trackers
@@ -77,12 +77,14 @@ class Job:
         read_as: Mapping[str, Any] | None = None,
         counts_tokens: bool = False,
         can_grow: bool = False,
+        split: SplitRule | None = None,
     ) -> bool:
         """Write `run.json` and return True, or return False if this run is finished already.
 
         `hashes` maps every other input (data files, further models, judges) to its SHA-256, `judgements` are those of people in
         the data, by feedback project. `read_as` says how files were read; a run that `counts_tokens` finds out
         itself if its records changed. With `can_grow` a run may take more steps than it did, also one that is finished.
+        `split` is the rule by which it holds records out.
         Raises UserError if the directory holds a run with other settings or inputs.
         """
         finished = False
@@ -95,7 +97,7 @@ class Job:
             parents = [str(path) for name in (self.config.model, self.config.reference) if name and is_run(path := Path(name).parent)]
             current = RunManifest.begin(
                 method, config, session=session, given=given(self.config), data=hashes, judgements=judgements or {}, read_as=read_as or {},
-                model_hash=model_hash, model_commit=commit_of(self.config.model), parents=parents,
+                model_hash=model_hash, model_commit=commit_of(self.config.model), parents=parents, split=split,
             )  # fmt: skip
             read = partial(as_today, type(self.config))
             previous = self.directory.manifest()

@@ -23,6 +23,10 @@ RUN_FILE = "run.json"
 
 Status = Literal["running", "finished", "interrupted", "stopped", "failed"]
 
+SplitRule = Literal["first_turn", "prompt"] | int
+"""What decides which records are held out: the normalised first user turn; the exact prompt, in release c55b97f5; or the
+exact prompt and this seed, in releases until 82972ff."""
+
 _SECRET_NAME = re.compile(
     r"((hf|hub|auth|access|api|bearer|wandb|secret)[_-]?)?token|secret|password|passwd|(\w+[_-])?(api|access|private|secret)[_-]?key", re.I
 )
@@ -73,6 +77,7 @@ class RunManifest(_Frozen):
     `model_commit` is that of a starting model on the Hub; releases until 82972ff did not record it.
     `rules` are those of the release that began the run, where no setting tells them apart. 1, until 82972ff: its seed decides which prompts
     are held out, and a model without chat template learns plain prompts as they stand. 2: the prompts decide, and it learns a template.
+    `split` is the rule by which it holds records out; releases until c55b97f5 did not record it, and `rules` tells.
     `final_step` is the step of the final model where that is not the last one, after early stopping or an alarm.
     """
 
@@ -85,6 +90,7 @@ class RunManifest(_Frozen):
     read_as: dict[str, Any] = {}
     judgements: dict[str, str] = {}
     rules: Literal[1, 2] = 1
+    split: SplitRule | None = None
     model_hash: str | None = None
     model_commit: str | None = None
     parents: tuple[str, ...] = ()
@@ -111,7 +117,7 @@ class RunManifest(_Frozen):
 
     def resumed(self, current: "RunManifest") -> "RunManifest":
         """`current`, with the sessions of this earlier manifest before its own, and what was settled when the run began."""
-        begun = {"given": self.given, "rules": self.rules}
+        begun = {"given": self.given, "rules": self.rules, "split": self.split}
         return current.model_copy(update={"sessions": (*self.sessions, *current.sessions), **begun})
 
     def until_final(self, rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:

@@ -15,7 +15,7 @@ from rich.text import Text
 from preftune.config.choices import OWN_FUNCTIONS, is_code
 from preftune.config.file import Section
 from preftune.config.run import RunConfig
-from preftune.data.held_out import TrainedOn, pass_on
+from preftune.data.held_out import TrainedOn, choose_split_rule, pass_on
 from preftune.data.records import Example
 from preftune.language import plural, t
 from preftune.methods import configured, find
@@ -74,6 +74,7 @@ def train(name: str, config: RunConfig, console: Console) -> None:
     with Job(config, console) as job:
         run = prepare(name, config, job.world)
         _introduce(name, config, run, job.world, job.console)
+        split_rule = choose_split_rule(config)
         if job.begin(
             name,
             {**run.hashes, **own_code(name, config)},
@@ -82,9 +83,10 @@ def train(name: str, config: RunConfig, console: Console) -> None:
             read_as=run.read_as,
             counts_tokens=run.counts_tokens,
             can_grow=run.can_grow,
+            split=split_rule,
         ):
             if job.world.first and run.learns_from:
-                TrainedOn.of(run.learns_from, config.model).write(job.output)
+                TrainedOn.of(run.learns_from, config.model, split_rule).write(job.output)
             run.train(job)
             if job.world.first and (job.output / FINAL).is_dir():
                 pass_on(job.output, job.output / FINAL)

@@ -15,7 +15,7 @@ from preftune.config.choices import OnError
 from preftune.config.rollout import EngineName, SamplingRunConfig
 from preftune.config.run import RunConfig
 from preftune.data.dataset import SKIP, Dataset, may_drop
-from preftune.data.held_out import Splits
+from preftune.data.held_out import Splits, describe_leaks
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.images import PromptImages
 from preftune.data.records import Example
@@ -36,7 +36,7 @@ from preftune.training.memory import adapter_fits
 from preftune.training.reference import RunningAverage, make_reference
 from preftune.training.same_records import require_same_records, tokenise
 from preftune.training.sharding import open_everywhere
-from preftune.training.usable import about_repeated, read_records
+from preftune.training.usable import read_records
 
 
 @dataclass
@@ -129,7 +129,8 @@ def about_lr(config: RunConfig) -> list[str]:
 
 def usable_prompts(splits: Splits, tokenizer: ChatTokenizer, config: SamplingRunConfig) -> tuple[list[Example], list[Example], list[str]]:
     """The prompts to train on and the held-out ones that can be written and judged, and lines for the user about all of them."""
-    notices = [*splits.notices, *about_repeated(splits), *tokenizer.learn_template(splits.train.examples), *about_lr(config)]
+    notices = [*splits.notices, *describe_leaks(splits, config.model)]
+    notices += [*tokenizer.learn_template(splits.train.examples), *about_lr(config)]
     prompts, refused = tokenizer.readable(splits.train.examples, config.data.on_error)
     prompts, unanswered = with_answers(prompts, config, config.data.on_error)
     notices += [*refused, *unanswered, *tokenizer.about_prompts(prompts)]

@@ -12,10 +12,9 @@ from pydantic import ValidationError
 
 from preftune import methods
 from preftune.config.run import RunConfig
-from preftune.data import formats
 from preftune.data.dataset import Dataset
 from preftune.data.formats.identity import about_joined, together
-from preftune.data.held_out import Splits, read_splits
+from preftune.data.held_out import describe_leaks, read_splits
 from preftune.data.packing.tokenized_record import TokenizedRecord, judgements
 from preftune.data.reasons import advice, meaning
 from preftune.data.records import Example
@@ -54,7 +53,7 @@ def read_records(method: Method, config: RunConfig) -> tuple[Dataset, Dataset | 
     """
     assert method.loss is not None
     loss, options, splits = method.loss, config.method, read_splits(config, images=True)
-    train, held_out, notices = splits.train, splits.held_out, [*splits.notices, *about_repeated(splits)]
+    train, held_out, notices = splits.train, splits.held_out, [*splits.notices, *describe_leaks(splits, config.model)]
     loss.check_records(train.examples, options)
     if loss.calibrate is not None:
         change = loss.calibrate(train.examples, options)
@@ -108,15 +107,3 @@ def side_by_side(loss: RecordLoss, options: Any, read: Dataset) -> Dataset | Non
     if examples is None or all(isinstance(loss.select_responses(_untokenised(one), options), str) for one in examples):
         return None
     return replace(read, examples=tuple(examples))
-
-
-def about_repeated(splits: Splits) -> list[str]:
-    """A line about held-out prompts that are trained on too, if there are any."""
-    if splits.held_out is None:
-        return []
-    trained = {formats.prompt_key(example) for example in splits.train.examples}
-    held_out = {formats.prompt_key(example) for example in splits.held_out.examples}
-    if not (both := len(trained & held_out)):
-        return []
-    line = "{n:,} of {all:,} held-out prompts are also in the training data: evaluations say less about new prompts."
-    return [t(line, both, len(held_out))]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -80,14 +80,17 @@ def lasting_id(example: Example) -> str:
     return record_id(replace(example, prompt=turns[0].content if is_plain else turns))
 
 
-def split_by_prompt(examples: Iterable[Example], fraction: float, seed: int) -> tuple[list[Example], list[Example]]:
+def split_by_prompt(
+    examples: Iterable[Example], fraction: float, seed: int, key_of: Callable[[Example], str] = prompt_key
+) -> tuple[list[Example], list[Example]]:
     """(training, held-out) records: `fraction` of the prompts is held out with all records that share them, since these are dependent.
 
     At least one prompt goes to each side. The choice depends on the seed and the prompts, not on the order or number of rows.
+    Records with the same `key_of` count as one prompt.
     """
     if not 0 < fraction < 1:
         raise UserError(t("the held-out fraction is {fraction}", fraction), fix="Give a number between 0 and 1")
-    keyed = [(prompt_key(example), example) for example in examples]
+    keyed = [(key_of(example), example) for example in examples]
     prompts = {key for key, _ in keyed}
     if len(prompts) < 2:
         raise UserError(t("{n} different prompts are too few to hold some out", len(prompts)), fix="Set eval_data, or add prompts")

@@ -20,7 +20,7 @@ from preftune.data.dataset import Dropped
 from preftune.data.formats.files import DataSource, sha256, sources
 from preftune.data.formats.order import ordering, preferences
 from preftune.data.formats.table import FORMATS
-from preftune.data.held_out import seed_of, split
+from preftune.data.held_out import choose_split_rule, split
 from preftune.data.lineage import judgements_of
 from preftune.data.reasons import RowError, advice, meaning
 from preftune.data.records import Example
@@ -29,7 +29,6 @@ from preftune.errors import UserError
 from preftune.experiments.images.methods import ImageConfig, ImageData
 from preftune.home import cache_home
 from preftune.language import t
-from preftune.runs.manifest import read_manifest
 
 
 @dataclass(frozen=True)
@@ -80,9 +79,11 @@ def read_tables(config: ImageConfig, columns: Sequence[str], resolution: int) ->
 
 def _held_out(prompts: Set[str], config: ImageConfig) -> set[str]:
     """The prompts that a run holds out."""
-    if (seed := seed_of(None if config.restart else read_manifest(Path(config.output)))) is None:
-        return {str(example.prompt) for example in split([Example(prompt, ()) for prompt in prompts], config.eval_fraction)[1]}
-    order = np.random.default_rng(seed).permutation(len(prompts))
+    rule = choose_split_rule(config)
+    if not isinstance(rule, int):
+        _, held_out = split([Example(prompt, ()) for prompt in prompts], config.eval_fraction, rule)
+        return {str(example.prompt) for example in held_out}
+    order = np.random.default_rng(rule).permutation(len(prompts))
     return {sorted(prompts)[i] for i in order[: max(1, round(len(prompts) * config.eval_fraction))]}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -139,9 +139,10 @@ def divide(config: QuickstartConfig, output: Path) -> list[str]:
     if prompts < FEWEST:
         what = "the quickstart needs at least {least} prompts with a better and a worse response, and there are {n}"
         raise UserError(t(what, FEWEST, prompts), where=", ".join(config.data.path), fix="Add pairs, or responses with scores.")
-    rest, test = formats.split_by_prompt(records, min(SHARE, HELD_OUT / prompts), config.seed)
-    policy, judge = formats.split_by_prompt(rest, 0.5, config.seed)
-    parts = dict(zip(PARTS, (policy, judge, test), strict=True))
+    share = min(SHARE, HELD_OUT / prompts)
+    parts = _split_into_parts(records, share, config.seed, held_out.split_with_seed)
+    if _has_other_parts(output, _serialize(parts)):  # releases until c55b97f5 split by the exact prompt
+        parts = _split_into_parts(records, share, config.seed, formats.split_by_prompt)
     _write(parts, output)
     counts = {name: len({formats.prompt_key(record) for record in part}) for name, part in parts.items()}
     unused = len(dataset.examples) - len(records)
@@ -158,13 +159,30 @@ def divide(config: QuickstartConfig, output: Path) -> list[str]:
     ]
 
 
-def _write(parts: dict[str, list[Example]], output: Path) -> None:
-    """Write all parts, or none if a file there has other records."""
+def _split_into_parts(
+    records: list[Example], share: float, seed: int, split: Callable[[list[Example], float, int], tuple[list[Example], list[Example]]]
+) -> dict[str, list[Example]]:
+    rest, test = split(records, share, seed)
+    policy, judge = split(rest, 0.5, seed)
+    return dict(zip(PARTS, (policy, judge, test), strict=True))
+
+
+def _serialize(parts: dict[str, list[Example]]) -> dict[str, bytes]:
+    """Return the content of each part's file, by file name."""
     with TemporaryDirectory() as folder:
         for name, part in parts.items():
             formats.write(part, Path(folder) / f"{name}.jsonl")
-        contents = {f"{name}.jsonl": (Path(folder) / f"{name}.jsonl").read_bytes() for name in parts}
-    if any((output / name).exists() and (output / name).read_bytes() != content for name, content in contents.items()):
+        return {f"{name}.jsonl": (Path(folder) / f"{name}.jsonl").read_bytes() for name in parts}
+
+
+def _has_other_parts(output: Path, contents: dict[str, bytes]) -> bool:
+    return any((output / name).exists() and (output / name).read_bytes() != content for name, content in contents.items())
+
+
+def _write(parts: dict[str, list[Example]], output: Path) -> None:
+    """Write all parts, or none if a file there has other records."""
+    contents = _serialize(parts)
+    if _has_other_parts(output, contents):
         what = "this folder has a quickstart with other data, another seed, or of another release"
         fix = t("Give another one, for instance output={folder}-2, or remove this one.", output.parent)
         raise UserError(what, where=str(output.parent), fix=fix)
