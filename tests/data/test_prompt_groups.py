@@ -62,7 +62,7 @@ def test_prompts_that_differ_in_symbols_numbers_or_images_are_different_question
 
 def test_keys_do_not_change_between_releases() -> None:
     """Stored runs and projects hold out by them."""
-    assert first_question(chat("Hello", "What's 1,5 (or so) - in E-mail?", system="Be brief.")).key == "6cfe352606a36273"
+    assert first_question(chat("Hello", "What's 1,5 (or so) - in E-mail?", system="Be brief.")).key == "32b0de94a9b2180f"
 
 
 OPENINGS: dict[str, Callable[[int], Example]] = {

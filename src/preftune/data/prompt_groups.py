@@ -5,13 +5,14 @@ The keys decide what stored runs and projects hold out. A change to them needs a
 
 from __future__ import annotations
 
+import hashlib
 import re
 import unicodedata
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from preftune.data.formats.identity import digest, record_id, without_facts
+from preftune.data.formats.identity import record_id, without_facts
 from preftune.data.formats.turns import images_in
 from preftune.data.records import Example, Message
 from preftune.text import length
@@ -48,6 +49,8 @@ def normalize_text(text: str) -> str:
     folded = fold_text(text)
     normalized = _DIGIT_SEPARATOR.sub(r"\1|", folded)  # 3.5 is not 35
     normalized = "".join(normalized.translate(_IGNORED).split())
+    if normalized.isalnum():  # most prose; there is no dash or bracket to search for
+        return normalized
     normalized = _DASH.sub("", normalized)
     normalized = _BRACKET_AT_LETTER.sub("", normalized)
     return normalized or folded.strip()
@@ -118,13 +121,15 @@ def _candidate_questions(example: Example, skip: int = 0) -> Iterator[Question]:
     candidates: list[Sequence[Message]] = [(turn,) for turn in user_turns[start:]]
     for candidate in [*candidates, turns][skip:]:
         images = images_in(candidate)
-        key = digest([[normalize_text(turn.content) for turn in candidate], images])
-        yield Question(key, "\n".join(turn.content for turn in candidate), images, after_common_opening=skip > 0)
+        texts = [turn.content for turn in candidate]
+        normalized = "\n".join([*map(normalize_text, texts), *images])
+        key = hashlib.sha256(normalized.encode(errors="surrogatepass")).hexdigest()[:16]
+        yield Question(key, "\n".join(texts), images, after_common_opening=skip > 0)
 
 
 def _is_greeting(turn: Message) -> bool:
     """Whether a turn is too short to be a question, like "Hi there!" or "你好". Needs no word list and no other records."""
-    letters = normalize_text(turn.content)
-    if len(letters) > GREETING_LETTERS or not letters.isalpha() or images_in([turn]):
+    if length(fold_text(turn.content).translate(_IGNORED)) > GREETING_WORDS or images_in([turn]):
         return False
-    return length(fold_text(turn.content).translate(_IGNORED)) <= GREETING_WORDS
+    letters = normalize_text(turn.content)
+    return letters.isalpha() and len(letters) <= GREETING_LETTERS
