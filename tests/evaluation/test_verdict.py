@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -10,19 +11,19 @@ import numpy as np
 import pytest
 import statsmodels.api as sm
 from scipy.special import betaln, expit
-from scipy.stats import binomtest
+from scipy.stats import binom, binomtest
 
 import preftune
 from preftune.cli.main import run as main
+from preftune.errors import UserError
 from preftune.evaluation import verdict as module
 from preftune.evaluation.ratings import ModelComparison
 from preftune.evaluation.verdict import (
     MOST,
-    Result,
-    RunRanking,
     at_equal_length,
+    describe_power,
     detectable,
-    over_seeds,
+    min_detectable_win_rate,
     sign_flip_test,
     standings,
     sure_share,
@@ -251,6 +252,55 @@ def test_the_detectable_difference_is_found_in_four_of_five_comparisons():
     assert 0.75 <= found <= 0.85
 
 
+@pytest.mark.parametrize(
+    ("prompts", "level", "pairs", "per_prompt"), [(20, 0.95, 1, 1), (50, 0.95, 3, 1), (45, 0.99, 1, 1), (40, 0.95, 1, 4)]
+)
+def test_the_planned_win_rate_has_80_percent_power_under_the_real_verdict(prompts: int, level: float, pairs: int, per_prompt: int) -> None:
+    """The exact power: the probability of every number of wins that `verdict` calls better."""
+    win_rate = min_detectable_win_rate(prompts, level, pairs, per_prompt)
+    questions = np.repeat(np.arange(prompts), per_prompt).tolist()
+    power = 0.0
+    for wins in range(prompts // 2, prompts + 1):
+        outcomes = np.repeat(votes(wins, prompts - wins), per_prompt)
+        if verdict(outcomes, None, questions, level, pairs).state == "better":
+            power += binom.pmf(wins, prompts, win_rate)
+    assert power == pytest.approx(0.8)
+
+
+def test_too_few_prompts_for_any_verdict_are_named_as_such() -> None:
+    assert state(8, 0) == "open" and "8 prompts are too few" in describe_power(8)
+    assert state(9, 0) == "better" and "98% or more" in describe_power(9)
+
+
+@pytest.mark.long
+def test_compare_says_what_it_can_detect_before_any_model_answers(
+    tiny_llama: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Repeated prompts count once, and the level, three models and two answers per prompt each raise the bar."""
+
+    def refuse_to_sample(*_: Any) -> None:
+        raise UserError("stopped before sampling")
+
+    monkeypatch.setattr("preftune.cli.api.compare.sampled", refuse_to_sample)
+    prompts = tmp_path / "prompts.jsonl"
+    prompts.write_text("".join(json.dumps({"prompt": f"{n % 60}?"}) + "\n" for n in range(70)))
+    models = [str(shutil.copytree(tiny_llama, tmp_path / name)) for name in "abc"]
+    options = ["--prompts", str(prompts), "--judge", "length", "--output", str(tmp_path / "out"), "--level", "0.99"]
+    assert main(["compare", *models, *options, "-n", "2", "--temperature", "1"]) == 2
+    printed = " ".join("".join(capsys.readouterr()).split())
+    assert describe_power(60, 0.99, pairs=3, votes_per_prompt=2) in printed and "stopped before sampling" in printed
+
+
+def test_with_uneven_votes_the_bar_is_set_by_the_questions_that_have_most() -> None:
+    """One question has 10 of 21 votes: the average vote is one of 111 / 21 = 5.3 on its question, so the bar is 106.
+
+    The average question has 1.75 votes, which would give a bar of 35. Twelve wins are evidence of 6 * 2**12 / (14 * 15) = 117.
+    """
+    questions = [0] * 10 + list(range(1, 12))
+    assert verdict([1.0] * 21, None, questions).state == "better"
+    assert verdict([1.0] * 20, None, questions[:-1]).state == "open", "evidence of 68 against a bar of 110, not of 36"
+
+
 @pytest.mark.parametrize("strength", [2.0, np.inf])
 def test_length_control_sees_through_a_judge_that_only_likes_length(strength):
     rng, rates = np.random.default_rng(3), []
@@ -297,20 +347,3 @@ def test_standings_of_three_models():
 def test_no_verdict_at_all_is_an_error():
     with pytest.raises(ValueError, match="verdict"):
         standings(["a", "b"], {(0, 1): np.full(3, np.nan)}, np.ones((3, 2)), ["x", "y", "z"])
-
-
-def test_settings_are_compared_over_their_seeds() -> None:
-    """Against Student's t of scipy, alone and paired."""
-    from scipy import stats
-
-    values = {"a": [0.50, 0.62, 0.55], "b": [0.60, 0.74, 0.69], "c": [0.61, 0.70, 0.66]}
-    runs = {f"{name}{seed}": (name, str(seed)) for name in values for seed in range(3)}
-    results = [Result(run, values[name][int(seed)], None, None) for run, (name, seed) in runs.items()]
-    ranked = over_seeds(RunRanking("loss", "Lowest held-out loss", "", sorted(results, key=lambda one: one.value)), runs)
-    assert [one.name for one in ranked.results] == ["a", "c", "b"] and ranked.seeds == 3
-    low, high = stats.t.interval(0.95, 2, np.mean(values["a"]), stats.sem(values["a"]))
-    assert (ranked.results[0].low, ranked.results[0].high) == pytest.approx((low, high))
-    gap = ranked.gap(ranked.results[2])
-    low, high = stats.ttest_rel(values["b"], values["a"]).confidence_interval(1 - 0.05 / 3)
-    assert gap is not None and (gap.low, gap.high) == pytest.approx((low, high))
-    assert "mean over 3 seeds: a" in ranked.sentence()

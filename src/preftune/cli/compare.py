@@ -63,7 +63,7 @@ def compare(
     with explained():
         require_judge(judge, question)  # before the models answer
         sampling: dict[str, Any] = {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
-        found = answers(models, prompts, output=output, precision=precision, images=not chooses(judge), **sampling, **options)
+        found = answers(models, prompts, output=output, precision=precision, images=not chooses(judge), level=level, **sampling, **options)
         return judged(found, judge, Path(output), question=question, max_length=max_length, precision=precision, level=level)
 
 
@@ -125,7 +125,7 @@ def compare_command(
                 say(listed(filter(None, (cost(tested), remedy(tested))), " "))
             found, result = of_run.answers, of_run.comparison
         elif judge is None:
-            found = answers(models, prompts, **given)
+            found = answers(models, prompts, level=judging["level"], **given)
         else:
             result = compare(models, prompts, judge, **judging, **given)
             found = result.answers

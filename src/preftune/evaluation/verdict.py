@@ -11,7 +11,7 @@ takes more votes: 39 wins of 60 are not enough, 42 are.
 - Longer answers look better. Where the winner also writes more, it must win at equal length too.
 
 **Runs** are compared on held-out records, whose number is fixed. There is one look at each pair of them, so ordinary intervals serve,
-wider for several runs.
+wider for several runs. **Settings** that ran with several seeds are compared by Tukey's test with a pooled variance (`anova`).
 """
 
 from __future__ import annotations
@@ -19,13 +19,14 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
-from scipy.special import expit, gammaln, ndtri, stdtrit
+from scipy.special import betaincinv, expit, gammaln, ndtri, stdtrit
 
+from preftune.evaluation.anova import SeedAnova
 from preftune.evaluation.ratings import ELO, START, Ladder, ModelComparison, bradley_terry, numbered
 from preftune.evaluation.reports import words
 from preftune.language import listed, plural, t
@@ -346,8 +347,48 @@ def detectable(outcomes: ArrayLike, prompts: Sequence[Hashable], level: float = 
     """The smallest distance of a win rate from 50% that as many prompts and ties as here show with probability `POWER`."""
     means, bar = _by_question(np.asarray(outcomes, dtype=np.float64), prompts), _bar(prompts, level, pairs)
     spread = float(np.sqrt(np.square(means - 0.5).mean())) or 0.5
-    steps = 1000
-    return spread * bisect_left(range(steps), True, key=lambda step: _shows(len(means), spread * step / steps, spread, bar)) / steps
+    win_rate = _solve_win_rate(len(means), bar, spread)
+    return spread if win_rate is None else win_rate - 0.5
+
+
+def min_detectable_win_rate(prompts: int, level: float = LEVEL, pairs: int = 1, votes_per_prompt: int = 1) -> float | None:
+    """Return the smallest true win rate that `verdict` detects with probability `POWER`, or None if no outcome could decide it.
+
+    This is for planning, so it assumes the outcomes that vary most: no ties, and votes on one prompt that always agree.
+    """
+    return _solve_win_rate(prompts, _bar([0] * votes_per_prompt, level, pairs), spread=0.5)
+
+
+def detectable_percent(prompts: int, level: float = LEVEL, pairs: int = 1, votes_per_prompt: int = 1) -> int | None:
+    """Return `min_detectable_win_rate` in percent, rounded up so that it promises no more than the test delivers."""
+    win_rate = min_detectable_win_rate(prompts, level, pairs, votes_per_prompt)
+    return None if win_rate is None else math.ceil(100 * win_rate)
+
+
+def describe_power(prompts: int, level: float = LEVEL, pairs: int = 1, votes_per_prompt: int = 1) -> str:
+    """Say, before a comparison starts, what difference it can detect."""
+    percent = detectable_percent(prompts, level, pairs, votes_per_prompt)
+    if percent is None:
+        return plural(
+            "{n} prompt is too few to detect a difference, even if one model always wins.",
+            "{n} prompts are too few to detect a difference, even if one model always wins.",
+            n=prompts,
+        )
+    text = "{n} prompts detect a true win rate of {percent}% or more ({power:.0%} power, without ties). Smaller differences may be missed."
+    return t(text, n=prompts, percent=percent, power=POWER)
+
+
+def _solve_win_rate(prompts: int, bar: float, spread: float) -> float | None:
+    """Return the win rate whose evidence reaches `bar` with probability `POWER`, if each prompt's outcome is 0.5 +- `spread`."""
+
+    def is_decisive(wins: int) -> bool:
+        return bool(evidence([0.5 + spread, 0.5 - spread], [wins, prompts - wins]) >= bar)
+
+    wins_needed = bisect_left(range(prompts + 1), True, lo=prompts // 2, key=is_decisive)
+    if wins_needed > prompts:
+        return None
+    win_probability = betaincinv(wins_needed, prompts - wins_needed + 1, POWER)  # inverts the binomial tail
+    return float(0.5 + spread * (2 * win_probability - 1))
 
 
 def ranked(ladder: Ladder, verdicts: Mapping[tuple[str, str], Verdict], by_length: bool = False) -> Ladder:
@@ -400,7 +441,7 @@ class Gap:
     low: float
     high: float
     by_prompt: bool = False
-    """Whether the results were compared prompt by prompt."""
+    """Whether the results were compared prompt by prompt, or seed by seed."""
 
 
 @dataclass(frozen=True)
@@ -447,13 +488,19 @@ class RunRanking:
     results: Sequence[Result]
     seeds: int = 0
     """Where each result is the mean over runs with so many seeds."""
+    resolution: float = 0.0
+    """The smallest step of a discrete metric, such as the accuracy on a few pairs."""
+    seed_gaps: Mapping[str, Gap] = field(default_factory=dict)
+    """With `seeds`, each setting's difference from the best one, by name."""
 
     def gap(self, result: Result) -> Gap | None:
         """By how much a result is above the best one; None if that cannot be known.
 
         The best of many equal runs lies far from the worst by chance alone. So the intervals of all pairs of runs hold at once, in 95% of
-        all comparisons (Bonferroni).
+        all comparisons (Bonferroni; Tukey for means over seeds).
         """
+        if self.seeds:
+            return self.seed_gaps.get(result.name)
         pairs = math.comb(len(self.results), 2)
         return result.above(self.results[0], 1 - (1 - LEVEL) / pairs)
 
@@ -466,17 +513,32 @@ class RunRanking:
     def behind(self, result: Result) -> str:
         """By how much a loss is above the best one, with its interval; empty for the best one, and where that is not known."""
         gap = None if result is self.results[0] else self.gap(result)
-        return "" if gap is None or not gap.by_prompt else f"{words.number(gap.value)} ({words.interval(gap.low, gap.high)})"
+        return "" if gap is None or not gap.by_prompt else self._format(gap.value, gap.low, gap.high)
 
     def ends(self, result: Result) -> tuple[float | None, float | None]:
         """The result's interval; for a loss that is known by prompt, the interval of its difference from the best one, at its place."""
         gap, best = None if result is self.results[0] else self.gap(result), self.results[0].value
-        return (result.low, result.high) if gap is None or not gap.by_prompt else (best + gap.low, best + gap.high)
+        if gap is None or not gap.by_prompt:
+            return result.low, result.high
+        lowest, highest = self.bounds
+        return max(best + gap.low, lowest), min(best + gap.high, highest)
+
+    @property
+    def bounds(self) -> tuple[float, float]:
+        """The range of the metric. A loss is taken to be non-negative unless a result shows otherwise, as a custom loss may."""
+        if self.unit == "accuracy":
+            return 0.0, 1.0
+        if self.metric == "loss" and all(result.value >= 0 for result in self.results):
+            return 0.0, math.inf
+        return -math.inf, math.inf
 
     def shown(self, result: Result) -> str:
         """The value with its interval."""
-        between = words.interval(result.low, result.high, self.unit)
-        return words.quantity(result.value, self.unit) + (f" ({between})" if between != words.DASH else "")
+        return self._format(result.value, result.low, result.high)
+
+    def _format(self, value: float, low: float | None, high: float | None) -> str:
+        between = words.interval(low, high, self.unit)
+        return words.quantity(value, self.unit) + (f" ({between})" if between != words.DASH else "")
 
     def sentence(self) -> str:
         """Which run is best, and whether that may be chance."""
@@ -486,7 +548,7 @@ class RunRanking:
         if others and (behind := self.behind(others[0])):
             gap, line = self.gap(others[0]), "The next one is {name}, higher by {gap}."
             if gap is not None and gap.value < 0:
-                behind = f"{words.number(-gap.value)} ({words.interval(-gap.high, -gap.low)})"
+                behind = self._format(-gap.value, -gap.high, -gap.low)
                 line = "The next one is {name}, lower by {gap}."
             said.append(t(line, name=others[0].name, gap=behind))
         if others and self.like_the_best:
@@ -510,12 +572,26 @@ def over_seeds(ranked: RunRanking, runs: Mapping[str, tuple[str, str]]) -> RunRa
     for one in ranked.results:
         settings, seed = runs[one.name]
         by_settings.setdefault(settings, {})[seed] = one.value
-    results, ascending = list[Result](), ranked.results[0].value < ranked.results[-1].value
+    anova = SeedAnova(by_settings, LEVEL, ranked.resolution)
+    lowest, highest = ranked.bounds
+
+    results = []
     for settings, values in by_settings.items():
-        n, every = len(values), [*values.values()]
-        mean = float(np.mean(every))
-        reach = float(stdtrit(n - 1, 0.5 + LEVEL / 2) * np.std(every, ddof=1) / n**0.5) if n > 1 else None
-        low, high = (None, None) if reach is None else (mean - reach, mean + reach)
-        results.append(Result(settings, mean, low, high, {seed: value / n for seed, value in values.items()}))
-    seeds = min(map(len, by_settings.values()))
-    return replace(ranked, results=sorted(results, key=lambda one: one.value if ascending else -one.value), seeds=seeds)
+        mean = float(np.mean(list(values.values())))
+        margin = anova.mean_margin(settings)
+        if margin is None:
+            results.append(Result(settings, mean, None, None))
+        else:
+            results.append(Result(settings, mean, max(mean - margin, lowest), min(mean + margin, highest)))
+    ascending = ranked.results[0].value < ranked.results[-1].value
+    results.sort(key=lambda result: result.value, reverse=not ascending)
+
+    best, span = results[0], highest - lowest
+    gaps = {}
+    for result in results[1:]:
+        difference = result.value - best.value
+        margin = anova.difference_margin(result.name, best.name)
+        if margin is not None:
+            low, high = max(difference - margin, -span), min(difference + margin, span)
+            gaps[result.name] = Gap(difference, low, high, by_prompt=True)
+    return replace(ranked, results=results, seeds=min(map(len, by_settings.values())), seed_gaps=gaps)

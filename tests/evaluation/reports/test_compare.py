@@ -188,3 +188,11 @@ def test_results_are_drawn_over_the_setting_with_most_values_with_a_line_for_eac
         {name: n for n, name in enumerate(names)},
     )
     assert "method.beta 0.1" in chart and "method.beta 0.5" in chart and "lr 1e-5" not in chart
+
+
+def test_the_resolution_of_an_accuracy_is_one_pair(runs: list[Path]) -> None:
+    manifest = read_manifest(runs[0])
+    assert manifest is not None
+    rows = [{"kind": "eval", "step": 1, "accuracy": 0.5, "compared": 16}]
+    ranked = ranking({"a": (manifest, rows), "b": (manifest, rows)})
+    assert ranked is not None and ranked.resolution == 1 / 16

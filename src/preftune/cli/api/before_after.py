@@ -73,7 +73,8 @@ def before_and_after(
         if judge is not None:
             require_judge(judge, judging["question"])
         learned = [text for example in known.learned for text in texts_of(example)]
-        found = answers([known.before, known.after], Records(tuple(questions)), output=output, notes=notes, known=learned, **options)
+        models, asked = [known.before, known.after], Records(tuple(questions))
+        found = answers(models, asked, output=output, notes=notes, known=learned, level=judging["level"], **options)
         if judge is None:
             return BeforeAfter(found, None, leaning, left_out)
         compared = judged(found, judge, Path(output), precision=options.get("precision", "auto"), **judging)

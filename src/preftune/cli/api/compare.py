@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,7 +27,7 @@ from preftune.errors import UserError
 from preftune.evaluation.outcomes import PLACES, Verdicts, empty_loses, from_choices, from_scores, question
 from preftune.evaluation.reports import side_by_side, versus
 from preftune.evaluation.reports.words import shortest
-from preftune.evaluation.verdict import Duel, Standings, standings
+from preftune.evaluation.verdict import LEVEL, Duel, Standings, describe_power, standings
 from preftune.judges.completion import without_thoughts
 from preftune.judges.invented import KnownTexts, question_of
 from preftune.judges.judge import header
@@ -125,16 +126,20 @@ def answers(
     documents: str | Path | None = None,
     known: Iterable[str] = (),
     images: bool = True,
+    level: float = LEVEL,
     **options: Any,
 ) -> Answers:
     """The models' answers to the prompts, from files or sampled now, all with the same settings. Arguments as for `compare`.
 
     `notes` are kept beside the answers. `known` are texts: what neither these nor the `documents` say is marked in the answers. Without
-    `images` prompts with some are refused: a language model that chooses between answers reads text alone.
+    `images` prompts with some are refused: a language model that chooses between answers reads text alone. `level` is that
+    of the verdict to come: it decides what difference so many prompts can detect.
     """
     require_one_process("preftune compare")
     if n > 1 and temperature == 0:
         raise UserError("several answers to a prompt are all the same at temperature 0", where="n", fix="Set a temperature, such as 0.7.")
+    if not 0 < level < 1:
+        raise UserError("the confidence level must be between 0 and 1", where="level", fix="Write 0.95 for 95%.")
     words = [os.fspath(model) for model in models]
     if len(words) < 2:
         raise UserError("a comparison needs two models", where="models", fix="Give two or more models.")
@@ -149,6 +154,9 @@ def answers(
     for word, name in zip(words, names, strict=True):
         for line in about_training(asked.examples, word):
             progress_console().print(t("{name}: {text}", name, line), style="yellow", soft_wrap=True, markup=False)
+    distinct_prompts = len({formats.prompt_key(example) for example in asked.examples})
+    power = describe_power(distinct_prompts, level, pairs=math.comb(len(words), 2), votes_per_prompt=n)
+    progress_console().print(power, soft_wrap=True, markup=False, highlight=False)
     folder = Path(output)
     side_by_side.write(folder, names, asked.examples, finished=False, **(notes or {}))
     files = [

@@ -152,7 +152,10 @@ def ranking(runs: Mapping[str, tuple[RunManifest, Sequence[Row]]], loss_shares: 
             Result(name, row[metric], _known(row, f"{metric}_low"), _known(row, f"{metric}_high"), shares.get(name))
             for name, (row,) in newest.items()
         ]
-        return RunRanking(metric, title, unit, sorted(results, key=lambda one: -sign * one.value))
+        results.sort(key=lambda one: -sign * one.value)
+        compared = min(_known(row, "compared") or 0 for (row,) in newest.values())
+        resolution = 1 / compared if metric == "accuracy" and compared else 0.0
+        return RunRanking(metric, title, unit, results, resolution=resolution)
     return None
 
 
