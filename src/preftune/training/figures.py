@@ -10,7 +10,7 @@ from preftune.language import listed, plural, t
 
 Figures = Mapping[str, float | None]
 HARDLY = 0.02
-"""A gain in accuracy that is not worth another batch of judgements."""
+"""A gain in accuracy that is too small to matter."""
 
 _number = lambda value: f"{value:z.3f}"
 _SHOWN: dict[str, tuple[str, Callable[[float], str]]] = {
@@ -69,10 +69,12 @@ def hint_warning(rows: Iterable[Mapping[str, Any]]) -> str:
     return line if first and not better else ""
 
 
-def data_gain(half: Mapping[str, float], whole: Mapping[str, float], prompts: Mapping[str, str]) -> dict[str, float]:
-    """What the second half of the data added to the held-out accuracy, with its 95% interval.
+def second_half_gain(half: Mapping[str, float], whole: Mapping[str, float], prompts: Mapping[str, str]) -> dict[str, float]:
+    """Return how much the held-out accuracy rose in the second half of the first epoch, with its 95% interval.
 
     From what a model had right of each record after half of its first pass over the data and at its end; `prompts` names their prompts.
+    The model has then had both more data and more steps, so this does not measure the value of data. The `data_gain` keys keep their
+    names because stored runs have them.
     """
     from preftune.statistics import paired_difference_ci  # slow to import, and many runs need it only at their end
 
@@ -91,31 +93,39 @@ def data_gain(half: Mapping[str, float], whole: Mapping[str, float], prompts: Ma
     }
 
 
-def more_data_helps(metrics: Figures) -> bool | None:
-    """Whether more data of the same kind would help, from the metrics of an evaluation; None where that cannot be told."""
-    low, high = _known(metrics, "data_gain_low"), _known(metrics, "data_gain_high")
-    if low is None or high is None:
-        return None
-    return False if high < HARDLY else True if low > 0 else None
-
-
-def about_data(metrics: Figures) -> str:
-    """Whether the data is enough, in words, from the metrics of an evaluation; empty where the run has not measured it."""
+def describe_second_half(metrics: Figures) -> str:
+    """Say whether the model was still improving in the second half of its first epoch; empty if the run has not measured it."""
     known = [_known(metrics, name) for name in ("half_accuracy", "whole_accuracy", "data_gain", "data_gain_low", "data_gain_high")]
-    shares = [100 * share for share in known if share is not None]
-    if len(shares) < len(known):
+    percents = [100 * share for share in known if share is not None]
+    if len(percents) < len(known):
         return ""
-    helps = more_data_helps(metrics)
-    if helps is None:  # figures that show nothing would only confuse
-        few = "One question is too few to say whether more data would help."
-        return plural(few, "{n} questions are too few to say whether more data would help.", n=int(metrics["data_gain_prompts"] or 0))
-    line = t(
-        "After half of the data the model was right on {half:.0f}% of the pairs that it had not seen, after all of it on {whole:.0f}%: "
-        "{gain:+.0f} points (95% interval {low:+.0f} to {high:+.0f}).",
-        *shares,
+    *_, low, high = percents
+    if high < 100 * HARDLY:
+        conclusion = t("It had almost stopped improving.")
+    elif low > 0:
+        conclusion = t("It was still improving. That does not show that it needs more data: training for longer may do as much.")
+    else:  # figures that show nothing would only confuse
+        return plural(
+            "One question is too few to say whether the model was still improving.",
+            "{n} questions are too few to say whether the model was still improving.",
+            n=int(metrics["data_gain_prompts"] or 0),
+        )
+    measured = t(
+        "Halfway through its first pass over the data the model was right on {half:.0f}% of the pairs that it had not seen, "
+        "and at the end of that pass on {whole:.0f}%: {gain:+.0f} points (95% interval {low:+.0f} to {high:+.0f}).",
+        *percents,
     )
-    more = " As much again would probably help, but less." if helps else " More data of this kind would add hardly anything."
-    return line + t(more)
+    return listed((measured, conclusion), " ")
+
+
+def describe_second_half_with_advice(metrics: Figures) -> str:
+    """Return `describe_second_half`, and for a model that was still improving, the settings that test the value of more data."""
+    description = describe_second_half(metrics)
+    low, high = _known(metrics, "data_gain_low"), _known(metrics, "data_gain_high")
+    if not description or low is None or high is None or low <= 0 or high < HARDLY:
+        return description
+    advice = t("To test that, sweep data.limit over half and all of the records, with the same eval_data and the same number of steps.")
+    return listed((description, advice), " ")
 
 
 def _words(metrics: Figures, *names: str, intervals: bool = False) -> str:

@@ -33,7 +33,7 @@ from preftune.runs.job import Job
 from preftune.runs.progress import meter
 from preftune.training.cached import cache_features, cache_reference
 from preftune.training.check import Line, as_read, checks, fast_check, require_metric
-from preftune.training.figures import about_data, data_gain
+from preftune.training.figures import describe_second_half_with_advice, second_half_gain
 from preftune.training.learner import Step, Stepper
 from preftune.training.loop import Loop
 from preftune.training.prepared import PreparedRun
@@ -90,8 +90,8 @@ class RecordRun(PreparedRun):
             responses.write("before")
         say(_summary(setup, loop.total))
         loop.run()
-        if enough := about_data(steps.gain):
-            say(enough)
+        if progress := describe_second_half_with_advice(steps.gain):
+            say(progress)
         responses.write("after")
         say(t("Done: {output}/final is a plain Hugging Face model.", setup.config.output))
 
@@ -115,7 +115,7 @@ class RecordSteps:
     ) -> None:
         """`prompts` names the prompt of each record in `held_out`, by the record's id.
 
-        Where a method `compares` responses, evaluations after half of the first epoch and at its end say what more data brings.
+        Where a method `compares` responses, evaluations after half of the first epoch and at its end say whether it still improves.
         """
         self.job, self.learner, self.config = job, learner, job.config
         self.records, self.held_out, self.prompts, self.save_model = records, held_out, prompts, save_model
@@ -127,9 +127,9 @@ class RecordSteps:
         self.evaluated = -1
         """The step of the newest evaluation."""
         self.at_half: Mapping[str, float] = {}
-        """What the model had right of each held-out record with half of the data."""
+        """What the model had right of each held-out record halfway through the first epoch."""
         self.gain: Mapping[str, float] = {}
-        """What the other half added."""
+        """What the second half of that epoch added."""
 
     def steps(self, done: int) -> Iterator[tuple[int, Step]]:
         """The steps after the first `done`; one with a non-finite loss counts too, and its records are not repeated."""
@@ -153,7 +153,7 @@ class RecordSteps:
         if (right := self.learner.right) and done == self.halves[0]:
             self.at_half, self.gain = right, {}
         elif right:
-            self.gain = data_gain(self.at_half, right, self.prompts)
+            self.gain = second_half_gain(self.at_half, right, self.prompts)
         if self.job.world.first and (shares := self.learner.loss_shares):
             by_prompt: dict[str, float] = {}
             for record, share in shares.items():

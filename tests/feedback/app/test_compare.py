@@ -25,6 +25,7 @@ from preftune.feedback.jobs import background
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import persons
 from preftune.feedback.work import judge, next_work
+from preftune.runs.directory import HELD_OUT_FILE
 from tests import tiny
 from tests.feedback.app.test_app import client, engine, runs  # noqa: F401  (fixtures)
 from tests.feedback.app.test_runs import make_run
@@ -188,6 +189,30 @@ def test_answers_that_people_call_bad_are_the_headline_and_no_wins(client: Clien
     assert heading(admin) == "In 8 of 26 comparisons, people called both answers bad." and "People prefer the new answers." in page
     counts = re.findall(r"(\w[\w ]+): <b>(\d+)</b>", page)
     assert counts == [("new answer better", "16"), ("equally good", "2"), ("both bad", "8"), ("old answer better", "0")]
+
+
+def test_every_both_bad_vote_on_a_question_counts(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+    """Two people call both answers bad, and the third, who votes last, calls them equally good."""
+    made(runs, lambda n: f"new answer {n}", 2)
+    admin = client("admin")
+    admin.post("/compare/people", data={"run": "mine", "overlap": 3})
+    choices = iter(["both_bad"] * 4 + ["tie"] * 2)
+    vote(engine, 3, lambda text: next(choices))
+    assert heading(admin) == "In 4 of 6 comparisons, people called both answers bad."
+    assert admin.get("/compare", params={"run": "mine", "only": "bad"}).text.count("<h3>") == 2
+
+
+@pytest.mark.parametrize(
+    ("prompts", "said"), [(6, "6 questions are too few to show a difference"), (20, "better at least 89 times in 100")]
+)
+def test_before_a_comparison_the_page_says_what_it_can_show(prompts: int, said: str, client: Client, runs: Path) -> None:  # noqa: F811
+    made(runs, str)
+    shutil.rmtree(runs / "compared-mine")
+    shares = {f"prompt {n}": 0.1 for n in range(prompts)}
+    (runs / "mine" / HELD_OUT_FILE).write_text(json.dumps({"step": 2, "loss_shares": shares}))
+    page = client("admin").get("/compare", params={"run": "mine"}).text
+    assert f"Only {prompts} questions were kept aside" in page and said in page
+    assert re.findall(r"<td>(\d+)</td><td>(\d+) times in 100", page) == [("20", "89"), ("50", "77"), ("100", "70"), ("300", "62")]
 
 
 @pytest.mark.parametrize("answer", ["retrospect retrospect retrospect", "", "I can help. I can help. I can help. I can help."])

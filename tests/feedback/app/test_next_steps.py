@@ -33,7 +33,7 @@ def compared(state: Any = "", needed: int | None = None, new: int = 0, warning: 
 JUDGED = ProjectState([task(60)], 2, pages=PAGES)
 LEARNED = replace(JUDGED, model=MODEL)
 VOTED = replace(LEARNED, tasks=[task(60), task(11, task_name("m"), 11)])
-MORE_HELPS = {"data_gain_low": 0.01, "data_gain_high": 0.05}
+STILL_IMPROVING = {"data_gain_low": 0.01, "data_gain_high": 0.05}
 
 
 def test_a_step_has_its_tick_when_it_is_behind_the_project() -> None:
@@ -67,7 +67,7 @@ def test_a_step_has_its_tick_when_it_is_behind_the_project() -> None:
         (replace(LEARNED, compared=compared(new=11)), "decide", ("results",)),
         (replace(VOTED, tasks=[task(60), task(4, task_name("m"), 11)], compared=compared()), "vote", ()),
         (replace(VOTED, compared=compared("better")), "use", ("results",)),
-        (replace(VOTED, compared=compared("worse"), held_out=MORE_HELPS), "lost", ("more", "results")),
+        (replace(VOTED, compared=compared("worse"), held_out=STILL_IMPROVING), "lost", ("results",)),
         (replace(VOTED, compared=compared("open", 30)), "ask", ("results",)),
         (replace(VOTED, compared=compared("open", 464)), "lost", ("results",)),
         (replace(VOTED, compared=compared("better", warning="6 of 6 are empty")), "bad", ("results",)),

@@ -19,6 +19,7 @@ from preftune.feedback.app.compare import task_name
 from preftune.feedback.app.estimate import Estimates, RunEstimate
 from preftune.feedback.app.training import Wish, command
 from preftune.feedback.database import project_id
+from preftune.feedback.export import records_of
 from preftune.feedback.methods import split, suggestions
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.work import judge, next_work
@@ -60,6 +61,14 @@ def test_a_training_is_tested_about_six_times() -> None:
     records = [Example(f"q{n}", (Response("a"), Response("b")), comparisons=(Comparison(0, 1),)) for n in range(40)]
     (found,) = suggestions(records)
     assert (found.settings["prompts_per_step"], found.settings["epochs"], found.settings["eval_every"]) == ("4", "4", "5")
+
+
+def test_the_page_says_what_the_questions_kept_aside_can_show(client: Callable[..., TestClient], engine: Engine) -> None:  # noqa: F811
+    judged(engine, 22)
+    (found,) = suggestions(records_of(engine)[0])
+    kept_aside = len(split(found.records)[1])
+    page = client("admin").get("/train").text
+    assert f"{kept_aside} questions are too few to show a difference" in page and "expect to see" not in page
 
 
 def test_the_method_fits_what_people_did() -> None:

@@ -35,7 +35,7 @@ from preftune.runs.manifest import RUN_FILE, RunManifest, read_manifest
 from preftune.runs.metrics import METRICS_FILE, read_metrics
 from preftune.runs.other_programs import name_of
 from preftune.text import any_of
-from preftune.training.figures import about_data, hint_warning
+from preftune.training.figures import describe_second_half_with_advice, hint_warning
 
 REPORT_FILE = "report.html"
 FILES = (RUN_FILE, METRICS_FILE, CHANGE_FILE, ALARM_FILE, RESPONSES_FILE, ABILITY_FILE, RESULT_FILE)
@@ -87,7 +87,7 @@ def render(run_dir: Path, *, home: str = "") -> str:
         title=run_dir.resolve().name,
         run=manifest,
         sentence=f"{run_sentence(manifest, rows)} {_change(run_dir)}".strip(),
-        enough=about_data(next((row for row in reversed(rows) if row["kind"] == "eval"), {})),
+        second_half=describe_second_half_with_advice(next((row for row in reversed(rows) if row["kind"] == "eval"), {})),
         facts=facts,
         bad_rows=sum("nonfinite" in row for row in rows),
         warnings=[line for line in (_alarm(run_dir, rows), hint_warning(rows), hollow(run_dir)) if line],

@@ -21,7 +21,7 @@ from preftune.data.lineage import sources
 from preftune.errors import UserError
 from preftune.evaluation.reports import side_by_side
 from preftune.evaluation.reports.side_by_side import Asked, SideBySide, marked
-from preftune.evaluation.verdict import Verdict, got_better, verdict
+from preftune.evaluation.verdict import Verdict, detectable_percent, got_better, verdict
 from preftune.feedback.app import choices
 from preftune.feedback.app.accounts import Admin, FormText, Reader, Starter, engine_of, go, note, show
 from preftune.feedback.app.facts import facts_of
@@ -29,11 +29,12 @@ from preftune.feedback.app.forms import save_questions, texts_in
 from preftune.feedback.database import project_id
 from preftune.feedback.jobs import background
 from preftune.feedback.jobs.background import JOB_FILE, BackgroundJob
+from preftune.feedback.jobs.listing import entry
 from preftune.feedback.models import Votes, comments, key_of, votes
 from preftune.feedback.new_items import NO_ANSWER, Item
 from preftune.feedback.tasks import all_tasks, count_new, extend
 from preftune.language import speaking, t
-from preftune.runs.directory import FINAL
+from preftune.runs.directory import FINAL, HELD_OUT_FILE
 from preftune.runs.metrics import METRICS_FILE, read_metrics
 from preftune.text import is_chinese
 
@@ -205,9 +206,10 @@ def compare(
     common = {"run": run, "title": choices.title(state.runs, run), "addresses": state.addresses, "may_start": state.training}
     if again or job is None or job.state != "finished" or found is None or compared is None:
         judges, needed = _reward_models(request, source, config), _needed(compared)
+        kept_aside = _count_held_out_prompts(state.runs, run)
         return show(
             request, "compare_start.html", person, job=job, found=found, counts=QUESTIONS, judges=judges, again=again, needed=needed,
-            all_asked=_all_asked(found), **common,
+            all_asked=_all_asked(found), kept_aside=kept_aside, detectable_percent=detectable_percent, **common,
         )  # fmt: skip
     voted, opinions = compared.voted, compared.opinions
     words = q.casefold().split()
@@ -323,6 +325,15 @@ def _answers(folder: Path, source: Path) -> SideBySide | None:
     held_out = before.facts.get("held_out") and found.facts.get("held_out")
     facts = {**before.facts, **found.facts, "held_out": held_out, "invented": invented}
     return replace(found, asked=(*found.asked, *(one for one in before.asked if one.id not in new)), facts=facts)
+
+
+def _count_held_out_prompts(runs: Path, run: str) -> int:
+    """Return the number of questions in a run's last evaluation; 0 if it had none."""
+    found = entry(runs, run)
+    by_prompt = found.folder / HELD_OUT_FILE
+    if by_prompt.is_file():  # several records can share a prompt
+        return len(json.loads(by_prompt.read_bytes())["loss_shares"])
+    return int(found.held_out.get("records") or 0)
 
 
 def _all_asked(found: SideBySide | None) -> bool:

@@ -20,7 +20,7 @@ from preftune.feedback.days import written
 from preftune.feedback.jobs.listing import Entry, entries
 from preftune.feedback.people import Person, team
 from preftune.feedback.progress import TaskProgress, expected_end, pace, seconds_left, task_progress
-from preftune.training.figures import about_data, more_data_helps
+from preftune.training.figures import describe_second_half
 
 router = APIRouter(prefix="/project")
 
@@ -54,7 +54,7 @@ def project(request: Request, person: Reader) -> Response:
         request, "project.html", person, tasks=tasks, joined=joined, invited=invited, state=state, steps=steps, left=left, pace=found,
         done=_done(state, joined), todo=todo,
         minutes=judging / 60, seconds=judging / (left or 1), most=max(count for _, count in found.days), written=written, doubts=doubts,
-        enough=about_data(state.held_out), projects=request.app.state.projects,
+        second_half=describe_second_half(state.held_out), projects=request.app.state.projects,
         soonest=now + timedelta(days=end.soonest) if end else None,
         latest=now + timedelta(days=end.latest) if end and end.latest is not None and end.latest < 1000 else None,
     )  # fmt: skip
@@ -210,5 +210,3 @@ def _after_training(now: ProjectState, model: Entry, may_train: bool) -> Iterato
         yield Step("ask", f"/compare?run={run}&again=1", {"n": said.verdict.needed, "model": model.title})
     elif said.verdict.state != "equal":
         yield Step("lost", f"/compare?run={run}&only=worse#questions", {"model": model.title})
-    if more_data_helps(now.held_out):
-        yield Step("more", "/begin")

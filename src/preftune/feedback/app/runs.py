@@ -32,7 +32,7 @@ from preftune.feedback.new_items import DRAWN, Item
 from preftune.feedback.tasks import extend
 from preftune.language import speaking, t
 from preftune.runs.manifest import RUN_FILE
-from preftune.training.figures import about_data, hint_warning
+from preftune.training.figures import describe_second_half, hint_warning
 
 router = APIRouter(prefix="/runs")
 HEADERS = {
@@ -85,7 +85,7 @@ def view(request: Request, person: Reader, run: Annotated[list[str], Query(defau
         people=len({name for task in learned for name in task.people}), outdated=outdated(engine, judged) if judged else 0,
         warning=hint_warning(one.metrics), may_train=state.training, addresses=state.addresses, pictures=images(one.folder),
         kind=choices.kind_of(one.folder),
-        settings=one.job.details.get("form") if one.job else None, enough=about_data(one.held_out),
+        settings=one.job.details.get("form") if one.job else None, second_half=describe_second_half(one.held_out),
     )  # fmt: skip
 
 

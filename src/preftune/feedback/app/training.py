@@ -23,6 +23,7 @@ from preftune.data import formats
 from preftune.data.held_out import FIFTH, is_held_out
 from preftune.data.lineage import from_ranges
 from preftune.errors import UserError
+from preftune.evaluation.verdict import detectable_percent
 from preftune.feedback import pictures
 from preftune.feedback.app import choices
 from preftune.feedback.app.accounts import Admin, go, note, show
@@ -249,7 +250,19 @@ def _page(request: Request, person: Any, asked: Wish, mistake: str = "") -> Resp
         form=asked, fields=_fields(chosen), agreement=_agreement(engine, chosen), people=len(people), mistake=mistake,
         estimate=_estimate(request, found, asked), waiting=any(one.job and one.job.active for one in known),
         reads=not chosen.draws and facts_of(request) is not None, own_votes=votes_on_own_answers(engine),
+        kept_aside=_count_held_out_prompts(chosen), detectable_percent=detectable_percent,
     )  # fmt: skip
+
+
+def _count_held_out_prompts(chosen: Suggestion) -> int:
+    """Return how many questions the comparison after this training would have; 0 if there will be no such comparison."""
+    if chosen.draws:
+        return 0
+    try:
+        _, held_out = split(chosen.records)
+    except UserError:  # too few to train on, which the page says already
+        return 0
+    return len({formats.prompt_key(record) for record in held_out})
 
 
 def _suggested(engine: Engine, asked: Wish) -> list[Suggestion]:

@@ -1,4 +1,4 @@
-"""Is this enough? What the second half of the data added to the held-out accuracy."""
+"""What the second half of the first epoch added to the held-out accuracy, and what may be concluded from it."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from preftune.training.figures import about_data, data_gain, more_data_helps
+from preftune.training.figures import describe_second_half, describe_second_half_with_advice, second_half_gain
 from preftune.training.records import RecordSteps
 from tests.training import runs
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["reward", "dpo", "reward_listwise"])
-def test_a_run_says_what_the_second_half_of_its_data_added(method: str, tiny_llama: Path, tmp_path: Path) -> None:
+def test_a_run_says_what_the_second_half_of_its_first_epoch_added(method: str, tiny_llama: Path, tmp_path: Path) -> None:
     """In the first of two epochs. Its accuracies are those that evaluations at the same steps log."""
     words = ("data.limit=16", "eval_every=2", "max_length=256", "tokens_per_microbatch=256")
     assert runs.train(runs.command(method, tiny_llama, tmp_path / "run", *words)) == 0
@@ -26,7 +26,7 @@ def test_a_run_says_what_the_second_half_of_its_data_added(method: str, tiny_lla
     last = rows[-1]
     assert last["step"] == 8 and (last["half_accuracy"], last["whole_accuracy"]) == pytest.approx((found[2], found[4]))
     assert last["data_gain"] == pytest.approx(found[4] - found[2]) and last["data_gain_low"] <= last["data_gain"] <= last["data_gain_high"]
-    assert "too few to say" in about_data(last) and "data_gain" not in rows[1]
+    assert "too few to say" in describe_second_half(last) and "data_gain" not in rows[1]
 
 
 @pytest.mark.long
@@ -39,20 +39,27 @@ def test_its_interval_has_the_true_gain_in_95_of_100_runs() -> None:
         before = np.where(change == 0, half, change < 0)
         after = np.where(change == 0, half, change > 0)
         shares = [{one: float(right[int(prompt)]) for one, prompt in prompts.items()} for right in (before, after)]
-        found = data_gain(*shares, prompts)
+        found = second_half_gain(*shares, prompts)
         held += found["data_gain_low"] <= 0.05 <= found["data_gain_high"]
     assert 0.92 <= held / 300 <= 0.98
 
 
 @pytest.mark.parametrize(
-    ("low", "high", "helps", "says"),
-    [(0.01, 0.08, True, "would probably help"), (-0.03, 0.01, False, "hardly anything"), (-0.03, 0.08, None, "40 questions are too few")],
+    ("low", "high", "says", "advises"),
+    [
+        (0.01, 0.08, "+3 points (95% interval +1 to +8). It was still improving. That does not show that it needs more data", True),
+        (-0.03, 0.01, "almost stopped improving", False),
+        (0.005, 0.015, "almost stopped improving", False),
+        (-0.03, 0.08, "40 questions are too few to say whether the model was still improving", False),
+    ],
 )
-def test_what_the_interval_means(low: float, high: float, helps: bool | None, says: str) -> None:
+def test_stored_metrics_are_reported_as_progress_not_as_the_value_of_data(low: float, high: float, says: str, advises: bool) -> None:
     shares = {"half_accuracy": 0.6, "whole_accuracy": 0.63, "data_gain": 0.03}
-    metrics: dict[str, Any] = {**shares, "data_gain_low": low, "data_gain_high": high, "data_gain_prompts": 40}
-    assert more_data_helps(metrics) is helps and says in about_data(json.loads(json.dumps(metrics)))
-    assert about_data({"accuracy": 0.6}) == "" and more_data_helps({}) is None
+    metrics = json.loads(json.dumps({**shares, "data_gain_low": low, "data_gain_high": high, "data_gain_prompts": 40}))
+    assert says in describe_second_half(metrics)
+    assert "data.limit" not in describe_second_half(metrics), "the app has no settings in its sentences"
+    assert ("same number of steps" in describe_second_half_with_advice(metrics)) is advises
+    assert describe_second_half_with_advice({"accuracy": 0.6}) == ""
 
 
 @pytest.mark.parametrize(
