@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +30,7 @@ from preftune.evaluation.verdict import (
 )
 from preftune.feedback.models import ranking
 from preftune.statistics import accuracy_ci, evidence
+from tests import tiny
 
 
 def votes(wins: int, losses: int, ties: int = 0) -> list[float]:
@@ -274,7 +274,7 @@ def test_too_few_prompts_for_any_verdict_are_named_as_such() -> None:
 
 @pytest.mark.long
 def test_compare_says_what_it_can_detect_before_any_model_answers(
-    tiny_llama: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Repeated prompts count once, and the level, three models and two answers per prompt each raise the bar."""
 
@@ -284,7 +284,7 @@ def test_compare_says_what_it_can_detect_before_any_model_answers(
     monkeypatch.setattr("preftune.cli.api.compare.sampled", refuse_to_sample)
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text("".join(json.dumps({"prompt": f"{n % 60}?"}) + "\n" for n in range(70)))
-    models = [str(shutil.copytree(tiny_llama, tmp_path / name)) for name in "abc"]
+    models = [str(tiny.save(tmp_path / name)) for name in "abc"]
     options = ["--prompts", str(prompts), "--judge", "length", "--output", str(tmp_path / "out"), "--level", "0.99"]
     assert main(["compare", *models, *options, "-n", "2", "--temperature", "1"]) == 2
     printed = " ".join("".join(capsys.readouterr()).split())
