@@ -51,6 +51,7 @@ FORMULAS = [
     ("x = 7", ["7", r"\boxed{x=\frac{14}{2}}"], ["y = 7", "x = 8"]),
     ("-2, 5", [r"\boxed{5,-2}", r"$x=\boxed{5}$ or $x=\boxed{-2}$", r"The roots are $5$ and $-2$."], [r"\boxed{5}", r"\boxed{-2, 5, 6}"]),
     (r"t \approx 2.15", [r"\boxed{2.15}", "t = 2.15"], [r"\boxed{t \approx 3.15}", r"\boxed{t}"]),
+    ("y = 2x", [r"\boxed{x = y/2}", r"\boxed{y = 4x - y}", r"\boxed{x + x}"], [r"\boxed{y = 3x}"]),
     ("1,2", [r"\boxed{2,1}"], [r"\boxed{1,3}"]),
     ("(3, 4)", [r"\boxed{\left(3,4\right)}"], [r"\boxed{(4,3)}", r"\boxed{[3,4]}", r"\boxed{4}"]),
     (r"(-\infty, 1] \cup (2, \infty)", [r"\boxed{(2,\infty)\cup(-\infty,1]}"], [r"\boxed{(-\infty,1)\cup(2,\infty)}"]),

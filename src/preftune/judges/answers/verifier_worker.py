@@ -67,20 +67,37 @@ def compare(answer: str, reference: str) -> bool:
     from math_verify import verify
 
     parsed_answer, parsed_reference = parse_formula(answer), parse_formula(reference)
-    if not verify(parsed_reference, parsed_answer, allow_set_relation_comp=True, timeout_seconds=None):
+    if not parsed_answer or not parsed_reference:
         return False
-    return "%" in answer + reference or not differ_in_value(parsed_answer[0], parsed_reference[0])
+    with contextlib.suppress(Exception):  # what cannot be evaluated is left to math-verify
+        if "%" not in answer + reference and differ_in_value(parsed_answer[0], parsed_reference[0]):
+            return False
+    return bool(verify(parsed_reference, parsed_answer, allow_set_relation_comp=True, timeout_seconds=None))
 
 
 def differ_in_value(answer: Any, reference: Any) -> bool:
-    """Return whether two constants differ. math-verify rounds to six decimals, which makes all small numbers equal."""
-    from sympy import Eq, Expr
+    """Return whether two expressions have different values at one point. False if that cannot be decided.
 
-    sides = [side.rhs if isinstance(side, Eq) and side.lhs.is_Symbol else side for side in (answer, reference)]
-    if not all(isinstance(side, Expr) and side.is_number for side in sides):
+    math-verify rounds to six decimals, which makes all small numbers equal, and it may simplify a wrong answer for seconds.
+    """
+    from sympy import Derivative, Eq, Expr, Integral, Rational
+
+    sides = [answer, reference]
+    equations = [side for side in sides if isinstance(side, Eq)]
+    if len({equation.lhs for equation in equations}) > 1:
         return False
-    one, other = (side.doit().evalf(30, chop=False) for side in sides)
-    if not (one.is_finite and other.is_finite) or max(abs(one), abs(other)) < 1e-100:
+    if any(not equation.lhs.is_Symbol or equation.rhs.has(equation.lhs) for equation in equations):
+        return False
+    sides = [side.rhs if isinstance(side, Eq) else side for side in sides]
+    if not all(isinstance(side, Expr) and not side.is_Symbol and not side.has(Derivative, Integral) for side in sides):
+        return False
+    symbols = sides[0].free_symbols | sides[1].free_symbols
+    names = sorted({symbol.name for symbol in symbols})
+    point = {symbol: Rational(37 + 10 * names.index(symbol.name), 101) for symbol in symbols}
+    one, other = (side.doit().evalf(30, subs=point) for side in sides)
+    if not (one.is_number and other.is_number and one.is_finite and other.is_finite):
+        return False
+    if max(abs(one), abs(other)) < 1e-100:
         return False
     return bool(abs(one - other) > RELATIVE_TOLERANCE * abs(other))
 
