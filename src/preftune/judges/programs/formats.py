@@ -62,7 +62,7 @@ class Suite:
 def read_suite(example: Example, column: str) -> Suite:
     """Return the tests of a record. Raises ValueError if it has none, or if they cannot be understood."""
     candidates = (column, *_OTHER_COLUMNS) if column == DEFAULT_COLUMN else (column,)
-    value = next((example.meta[name] for name in candidates if example.meta.get(name)), [])
+    value: Any = next((example.meta[name] for name in candidates if example.meta.get(name)), [])
     value = _parse_cell(value)
     setup = "\n".join(_join_lines(_parse_cell(example.meta.get(name) or "")) for name in _SETUP_COLUMNS)
     entry_point = str(example.meta.get("entry_point") or "")

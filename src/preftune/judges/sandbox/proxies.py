@@ -132,7 +132,7 @@ def _contains(proxy: Proxy, item: Any) -> bool:
     if proxy._plain_base is not None:
         return item in unwrap(proxy)
     if "__iter__" in vars(type(proxy)):
-        return item in iter(proxy)  # type: ignore[call-overload]
+        return item in iter(proxy)
     return not _accepts_anything(proxy, "contains") and bool(proxy._request("contains", proxy, item))
 
 

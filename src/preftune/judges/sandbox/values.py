@@ -175,7 +175,7 @@ def to_plain(value: Any) -> Any:
 def _items_of(container: Any) -> list[Any]:
     if isinstance(container, dict):
         return list(chain.from_iterable(container.items()))
-    if isinstance(container, tuple(_MUTABLE)):
+    if isinstance(container, list | set | deque | bytearray | array.array):
         return list(container)
     return list(container.flat) if container.dtype.hasobject else [container.tobytes()]
 
