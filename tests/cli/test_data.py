@@ -124,11 +124,11 @@ def test_looking_at_data_needs_no_torch() -> None:
     assert "376 with a better response" in done.stdout
 
 
-@pytest.mark.parametrize(("answered", "rows"), [(2, ["prompt", "chosen", "rejected"]), (1, ["prompt", "completion"])])
-def test_rated_answers_of_several_models_become_pairs_where_each_prompt_has_them(answered: int, rows: list[str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("answered", [2, 1])
+def test_rated_answers_of_several_models_become_pairs_also_if_a_prompt_has_only_one(answered: int, tmp_path: Path) -> None:
     said = [("Hi", "Hello", "a", 2), ("Hi", "What?", "b", 1), ("Bye", "See you", "a", 3), ("Bye", "Go", "b", 1)][: answered + 2]
     file, out = tmp_path / "rated.jsonl", tmp_path / "out.jsonl"
     keys = ("prompt", "response", "model", "score")
     file.write_text("".join(json.dumps(dict(zip(keys, row, strict=True))) + "\n" for row in said))
     run("convert", str(file), str(out), "--to", "trl")
-    assert [name for name in json.loads(out.read_text().splitlines()[0]) if name in ("prompt", "chosen", "rejected", "completion")] == rows
+    assert [json.loads(line)["chosen"] for line in out.read_text().splitlines()] == ["Hello", "See you"][:answered]

@@ -268,8 +268,9 @@ def test_convert_names_unused_columns_and_unpaired_labels(tmp_path: Path) -> Non
 
 
 def test_saving_from_python_warns_about_what_is_lost(tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match="lost in trl: score"):
+    with pytest.warns(UserWarning, match="lost in trl") as caught:
         preftune.read([{"prompt": "Hi?", "completion": "Go.", "score": 1}]).save(tmp_path / "out.jsonl", "trl")
+    assert "lost in trl: score (1 rows)" in [str(warning.message) for warning in caught]
 
 
 # --- SFT
