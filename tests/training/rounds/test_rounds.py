@@ -37,7 +37,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def words(place: Path, output: Path, method: str = "raft", *more: str) -> list[str]:
     settings = {
-        "rounds": 2, "eval_fraction": 0.3, "rollout.n": 4, "rollout.max_new_tokens": 10, "method.only_finished": "false",
+        "rounds": 2, "eval_fraction": 0.25, "rollout.n": 4, "rollout.max_new_tokens": 10, "method.only_finished": "false",
         "prompts_per_step": 4, "max_length": 64, "tokens_per_microbatch": 128, "lr": 3e-3,
     }  # fmt: skip
     return prompted.words(place, output, method, settings, more)
