@@ -38,7 +38,7 @@ def test_a_loss_of_one_s_own_trains(tmp_path: Path) -> None:
     data = {"path": "sample:hh_pairs", "limit": 8}
     run = preftune.train(
         "exponential", model=tiny.save(tmp_path / "model"), data=data, output=tmp_path / "run", method={"beta": 0.5}, lr=1e-3,
-        eval_fraction=0.5, max_length=160, tokens_per_microbatch=320, **SHARED,
+        eval_fraction=0.4, max_length=160, tokens_per_microbatch=320, **SHARED,
     )  # fmt: skip
     first, second = (row["loss"] for row in run.metrics if row["kind"] == "train")
     assert first == pytest.approx(1.0, abs=1e-5) and second != first  # exp(0), while the policy is the reference
@@ -51,7 +51,7 @@ def test_an_online_method_of_one_s_own_trains(tmp_path: Path) -> None:
     place = small.place(tmp_path)
     run = preftune.train(
         "median", model=place / "model", data=place / "prompts.jsonl", output=tmp_path / "run", reward=f"{place}/rule.py:rule", lr=1e-5,
-        eval_fraction=0.4, rollout={"max_new_tokens": 8, "n": 6}, max_length=48, tokens_per_microbatch=80, **SHARED,
+        eval_fraction=0.2, rollout={"max_new_tokens": 8, "n": 6}, max_length=48, tokens_per_microbatch=80, **SHARED,
     )  # fmt: skip
     assert any(row["grad_norm"] > 0 and row["score"] > 0 for row in run.metrics if row["kind"] == "train")
     (evaluation,) = reported(run, "median")

@@ -96,9 +96,9 @@ def _skip_common_openings(examples: Sequence[Example], questions: dict[int, Ques
             continue
         later: dict[int, Question] = {}
         for index in group:
-            question = next(_candidate_questions(examples[index], depth), None)
-            if question is not None:
-                later[index] = question
+            following = next(_candidate_questions(examples[index], depth), None)
+            if following is not None:
+                later[index] = following
         later |= _skip_common_openings(examples, later, depth + 1)
         variants = {later.get(index, questions[index]).key for index in group}
         required = DOMINANT_VARIANTS if share > DOMINANT_SHARE else COMMON_VARIANTS
