@@ -11,6 +11,7 @@ from sqlalchemy import Engine
 from starlette.testclient import TestClient
 
 from preftune.config.file import load
+from preftune.data import formats
 from preftune.data.records import Comparison, Example, Response
 from preftune.feedback import people
 from preftune.feedback.app import training
@@ -18,10 +19,11 @@ from preftune.feedback.app.app import create_app
 from preftune.feedback.app.compare import task_name
 from preftune.feedback.app.estimate import Estimates, RunEstimate
 from preftune.feedback.app.training import Wish, command
-from preftune.feedback.database import project_id
+from preftune.feedback.database import SPLIT_SETTING, project_id
 from preftune.feedback.export import records_of
 from preftune.feedback.methods import split, suggestions
 from preftune.feedback.new_items import Item, add_items, add_task
+from preftune.feedback.schema import settings as project_settings
 from preftune.feedback.work import judge, next_work
 from preftune.methods import find
 from preftune.methods.distillation import DistillationConfig
@@ -202,3 +204,26 @@ def test_a_shared_server_starts_no_training(engine: Engine, runs: Path) -> None:
     browser.post(f"/join/{people.invite(engine, 'Ada', 'admin')}", data={"name": "Ada", "password": PASSWORD})
     assert browser.get("/train").status_code == 404 and 'href="/train' not in browser.get("/runs").text
     assert browser.post("/runs/continue", data={"run": "x"}).status_code == 403
+
+
+@pytest.mark.parametrize("rule", ["first_turn", "prompt"])
+def test_a_training_holds_out_by_the_rule_of_its_project(
+    rule: str,
+    engine: Engine,  # noqa: F811
+    runs: Path,  # noqa: F811
+    client: Callable[..., TestClient],  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    if rule == "prompt":  # projects of earlier releases have no such setting
+        with engine.begin() as connection:
+            connection.execute(project_settings.delete().where(project_settings.c.name == SPLIT_SETTING))
+    monkeypatch.setattr(training.background, "start", lambda *_: None)
+    monkeypatch.setattr(training, "load", lambda *_, **__: None)
+    admin = client("admin")
+    judged(engine)
+    admin.post("/train", data={"title": "First", "method": "dpo", "model": "smollm2"})
+    (file,) = runs.glob(f"*/{training.HELD_OUT}")
+    questions = [Example(f"question {n}", ()) for n in range(20)]
+    expected = {name: {one.question for one in split(questions, name)[1]} for name in ("first_turn", "prompt")}
+    assert expected["first_turn"] != expected["prompt"]
+    assert {one.question for one in formats.read(file).examples} == expected[rule]

@@ -20,7 +20,7 @@ from preftune.config.choices import is_code
 from preftune.config.file import load
 from preftune.config.schema import SettingRow, keys
 from preftune.data import formats
-from preftune.data.held_out import FIFTH, is_held_out
+from preftune.data.held_out import FIFTH
 from preftune.data.lineage import from_ranges
 from preftune.errors import UserError
 from preftune.evaluation.verdict import detectable_percent
@@ -35,7 +35,7 @@ from preftune.feedback.export import records_of, votes_on_own_answers
 from preftune.feedback.jobs import background
 from preftune.feedback.jobs.listing import Entry, entries, entry
 from preftune.feedback.judgements import counted, judged_since, learned_from
-from preftune.feedback.methods import ABOUT, BY_METHOD, Suggestion, split, suggestions, usable
+from preftune.feedback.methods import ABOUT, BY_METHOD, Suggestion, project_split_rule, select_training_prompts, split, suggestions, usable
 from preftune.feedback.models import key_of
 from preftune.feedback.report import AnnotatorAgreement, report
 from preftune.feedback.tasks import all_tasks
@@ -181,7 +181,8 @@ def last_training(engine: Engine, found: Sequence[Entry], kind: str = "answers")
     project = project_id(engine)
     for one in found:
         if one.state == "finished" and (ids := learned(one, project)) and choices.kind_of(one.folder) == kind:
-            new = [key for prompt in judged_since(engine, max(ids)) if not is_held_out(key := key_of(prompt))]
+            prompts = select_training_prompts(judged_since(engine, max(ids)), project_split_rule(engine))
+            new = [key_of(prompt) for prompt in prompts]
             return LastTraining(one, len(set(new)), len(new) / len(ids))
     return None
 
@@ -250,16 +251,16 @@ def _page(request: Request, person: Any, asked: Wish, mistake: str = "") -> Resp
         form=asked, fields=_fields(chosen), agreement=_agreement(engine, chosen), people=len(people), mistake=mistake,
         estimate=_estimate(request, found, asked), waiting=any(one.job and one.job.active for one in known),
         reads=not chosen.draws and facts_of(request) is not None, own_votes=votes_on_own_answers(engine),
-        kept_aside=_count_held_out_prompts(chosen), detectable_percent=detectable_percent,
+        kept_aside=_count_held_out_prompts(engine, chosen), detectable_percent=detectable_percent,
     )  # fmt: skip
 
 
-def _count_held_out_prompts(chosen: Suggestion) -> int:
+def _count_held_out_prompts(engine: Engine, chosen: Suggestion) -> int:
     """Return how many questions the comparison after this training would have; 0 if there will be no such comparison."""
     if chosen.draws:
         return 0
     try:
-        _, held_out = split(chosen.records)
+        _, held_out = split(chosen.records, project_split_rule(engine))
     except UserError:  # too few to train on, which the page says already
         return 0
     return len({formats.prompt_key(record) for record in held_out})
@@ -331,7 +332,7 @@ def _estimate(request: Request, found: Sequence[Suggestion], asked: Wish) -> Run
             return RunEstimate(later=True)
         if offer := next((one for one in _offers(request, chosen, asked) if one.model.name == asked.model and not one.here), None):
             return RunEstimate(later=True) if asked.values or asked.lines else offer.takes
-        return estimates.of([method, *settings], split(chosen.records)[0])
+        return estimates.of([method, *settings], split(chosen.records, project_split_rule(request.app.state.engine))[0])
     except UserError as error:
         return refused(error)
 
@@ -345,7 +346,7 @@ def _start(request: Request, asked: Wish) -> str:
     try:
         method, settings = command(chosen, asked, folder / FACTS if facts else None)
         records = chosen.records if method == chosen.method else usable(method, chosen.records)
-        training, held_out = split(records)
+        training, held_out = split(records, project_split_rule(engine))
         files = {"data": folder / TRAINING, "eval_data": folder / HELD_OUT}
         words = [*settings, *(f"{name}={json.dumps(str(file))}" for name, file in files.items()), f"output={json.dumps(str(folder))}"]
         if facts:
