@@ -23,6 +23,7 @@ from preftune.data.dataset import Dataset, ReadAs, joined
 from preftune.data.formats import reader
 from preftune.data.formats.files import left_out
 from preftune.data.formats.identity import prompt_key, split_by_prompt
+from preftune.data.formats.legacy import LEGACY_REVISION, REVISION
 from preftune.data.lineage import from_ranges
 from preftune.data.near_duplicates import find_near_duplicates
 from preftune.data.prompt_groups import find_questions, first_question
@@ -168,7 +169,9 @@ def read_splits(
     begun = None if config.restart else read_manifest(Path(config.output))
     if config.facts and config.data.template == "none":
         raise UserError("facts stand in a system turn, and data.template=none makes no turns", where="facts", fix="Leave one of them out.")
-    read_sets = partial(_read_sets, prompts=prompts, every_row=every_row, images=images, facts=config.facts)
+    read_sets = partial(
+        _read_sets, prompts=prompts, every_row=every_row, images=images, facts=config.facts, revision=_find_reader_revision(begun)
+    )
     sets = read_sets(config.data, read_as=_as_before(begun, config, "data"))
     held_out, notices = None, list[str]()
     if config.eval_data is not None:
@@ -238,6 +241,12 @@ def describe_near_duplicates(train: Sequence[Example], held_out: Sequence[Exampl
 def _locate(example: Example) -> str:
     """Return the record's file and line, or the start of its question if it is from no file."""
     return example.where or repr(first_question(example).text[:60])
+
+
+def _find_reader_revision(run: RunManifest | None) -> int:
+    """Return the revision of the readers for a run. An earlier release's run may not have stored how it read its files."""
+    predates_revisions = run is not None and run.split is None and not run.read_as
+    return LEGACY_REVISION if predates_revisions else REVISION
 
 
 def _as_before(begun: RunManifest | None, config: RunConfig, section: Literal["data", "eval_data"]) -> Mapping[str, ReadAs]:
@@ -404,7 +413,7 @@ def _learned(example: Example, run: RunManifest) -> bool:
 def _whole(run: RunManifest, section: str) -> list[Dataset]:
     """All records of a data section, also those that its weights leave out."""
     config = DataConfig.model_validate(complete(DataConfig, run.config[section]))
-    return _read_sets(config, prompts="rollout" in run.config, images=True, read_as=run.read_as)
+    return _read_sets(config, prompts="rollout" in run.config, images=True, read_as=run.read_as, revision=_find_reader_revision(run))
 
 
 @dataclass(frozen=True)

@@ -133,14 +133,6 @@ def _joinable(rows: Sequence[Example]) -> bool:
     return not compared and len({row.where.rpartition(":")[0] for row in rows}) == len(rows)
 
 
-def rated_together(examples: Sequence[Example]) -> list[Example] | None:
-    """Scored responses in rows of their own, as one record for each prompt; None where a prompt has only one, as in data for SFT."""
-    if any(len(example.responses) != 1 or example.responses[0].score is None for example in examples):
-        return None
-    joined = together(examples)
-    return joined if joined and all(len(example.responses) > 1 for example in joined) else None
-
-
 def about_joined(before: Sequence[Example], joined: Sequence[Example]) -> str:
     """A line for the user about `together`."""
     text = "{n:,} rows with one response each are {prompts:,} prompts whose responses are compared."

@@ -133,9 +133,11 @@ def export(
     records, unused = records_of(snapshot(engine), task, way, own_answers, newest_guideline)
     if not records:
         raise UserError("there is nothing to export yet", where=project, fix="Judge some questions first: preftune app.")
-    formats.write(records, output, to)
+    written = formats.write(records, output, to)
     pictures.write(engine, records, output.parent)
     say(plural("{n} record in {output}", "{n} records in {output}", len(records), output))
+    for line in (*written.losses(), *written.notices):
+        say(line)
     for reason, count in unused.items():
         say(plural("{n} judgement not used: {reason}", "{n} judgements not used: {reason}", count, reason))
 
