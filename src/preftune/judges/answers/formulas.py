@@ -93,11 +93,11 @@ def find_formula(text: str, question: str = "") -> Formula | None:
             return whole
     if marked is None:
         span = _find_last_formula(text)
-        return span and _read_formula(span, question, is_whole=False)
+        return None if span is None else _read_formula(span, question, is_whole=False)
     if marked.is_boxed and not _MATH_SPAN.search(marked.text[:MAX_LENGTH]):
         return None
     span = _find_first_formula(marked)
-    return span and _read_formula(span, question, is_whole=False)
+    return None if span is None else _read_formula(span, question, is_whole=False)
 
 
 def _find_first_formula(marked: Span) -> Span | None:
@@ -110,7 +110,7 @@ def _find_first_formula(marked: Span) -> Span | None:
         if not lead_in.strip(" *") or not re.search(r"\d", lead_in + remainder):
             return Span(marked.before + lead_in, found[0], rest[found.end() :])
     end = _SENTENCE_END.search(marked.text)
-    return end and Span(marked.before, marked.text[: end.start()], rest[end.start() :])
+    return None if end is None else Span(marked.before, marked.text[: end.start()], rest[end.start() :])
 
 
 def _find_last_formula(text: str) -> Span | None:
