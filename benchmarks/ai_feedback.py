@@ -238,11 +238,4 @@ def verdict(found: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
     }
 
 
-def write(results: Sequence[Mapping[str, Any]], docs: Path) -> Path:
-    """Write the page."""
-    from benchmarks import ai_feedback_page
-
-    return ai_feedback_page.write(results, docs)
-
-
-STUDY = LongStudy(Study, "ai-feedback-study", SEEDS, verdict, write)
+STUDY = LongStudy(Study, "ai-feedback-study", SEEDS, verdict)

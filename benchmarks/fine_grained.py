@@ -11,7 +11,6 @@ import random
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -158,11 +157,4 @@ def verdict(seeds: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
     }
 
 
-def write(results: Sequence[Mapping[str, Any]], docs: Path) -> Path:
-    """Write the page."""
-    from benchmarks import steps_page
-
-    return steps_page.write_fine_grained(results, docs)
-
-
-STUDY = LongStudy(Study, "fine-grained", SEEDS, verdict, write)
+STUDY = LongStudy(Study, "fine-grained", SEEDS, verdict)

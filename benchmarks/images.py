@@ -1,7 +1,7 @@
 """Diffusion-DPO beside fine-tuning on the preferred images alone, on small pictures that a program can judge.
 
     python -m benchmarks.images              train and measure: some six minutes of one core
-    python -m benchmarks.images --write      write docs/studies/images.md and its figure from the results
+    python -m benchmarks.images_page         write docs/studies/images.md and its figure from the results
 
 A small image model learns to draw shapes in six colours. People who like warm colours compare pairs of pictures; the model is trained on
 their choices with both methods. Every run is `preftune train`, and the same command continues where it was stopped.
@@ -162,16 +162,10 @@ def verdict(dpo: Sequence[Mapping[str, Any]], sft: Sequence[Mapping[str, Any]]) 
 
 
 def main() -> None:
-    """Train, or write the page."""
+    """Train and measure."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--output", type=Path, default=ROOT / "runs" / "images")
-    parser.add_argument("--write", action="store_true", help="write docs/studies/images.md and its figure from the results")
     options = parser.parse_args()
-    if options.write:
-        from benchmarks import images_page
-
-        print(images_page.write(options.output, ROOT / "docs" / "studies"))
-        return
     torch.set_num_threads(1)
     print(json.dumps(Study(options.output).everything()["passed"]))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ import matplotlib as mpl
 import numpy as np
 from matplotlib.figure import Figure
 
+from benchmarks.common import ROOT
 from benchmarks.images import BESIDE, BETAS, DRAWN, GAIN, VALIDITY, WIN_RATE, mean
 from benchmarks.learning_page import interval
 from benchmarks.study_page import MET, fill, svg, wrapped
@@ -116,3 +118,9 @@ def figure(found: Mapping[str, Any]) -> str:
         for axes in (colours, betas):
             axes.grid(axis="y")
         return svg(drawing)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--output", type=Path, default=ROOT / "runs" / "images", help="folder of the results")
+    print(write(parser.parse_args().output, ROOT / "docs" / "studies"))

@@ -213,11 +213,4 @@ def verdict(seeds: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
     }
 
 
-def write(results: Sequence[Mapping[str, Any]], docs: Path) -> Path:
-    """Write the page."""
-    from benchmarks import steps_page
-
-    return steps_page.write_process(results, docs)
-
-
-STUDY = LongStudy(Study, "process", SEEDS, verdict, write)
+STUDY = LongStudy(Study, "process", SEEDS, verdict)

@@ -51,8 +51,8 @@ class LongStudy:
     """The folder in `runs` that keeps the results."""
     seeds: Sequence[int]
     criterion: Callable[[Results], Mapping[str, bool]]
-    write: Callable[[Results, Path], Path]
-    """Write the page in this folder, and its figure."""
+    write: Callable[[Results, Path], Path] | None = None
+    """Writes the page and its figure into a folder. None if a module of its own does: see `PAGE_WRITERS`."""
 
     def seed(self, runs: Path, seed: int) -> dict[str, Any]:
         """The results of one seed."""

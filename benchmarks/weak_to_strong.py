@@ -108,13 +108,6 @@ def verdict(found: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     return {"sizes": sizes, "passed": len(sizes) >= ABOVE_ZERO}
 
 
-def write(results: Sequence[Mapping[str, Any]], docs: Path) -> Path:
-    """Write the page."""
-    from benchmarks import weak_to_strong_page
-
-    return weak_to_strong_page.write(results, docs)
-
-
 STUDY = LongStudy(
-    Study, "weak-to-strong-study", SEEDS, lambda results: {"the student recovers a part of the gap": verdict(results)["passed"]}, write
+    Study, "weak-to-strong-study", SEEDS, lambda results: {"the student recovers a part of the gap": verdict(results)["passed"]}
 )

@@ -312,7 +312,7 @@ def test_no_file_and_nothing_given() -> None:
         configfile.load(Run, None, [])
 
 
-# --- regression 34: an option that another one makes useless is an error -------------------------------------------------------
+# --- an option that another one makes useless is an error -------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -333,11 +333,11 @@ def test_no_file_and_nothing_given() -> None:
         ),
     ],
 )
-def test_regression_34_contradictions(refusal: Any, words: list[str], reason: str) -> None:
+def test_contradictions(refusal: Any, words: list[str], reason: str) -> None:
     assert reason in refusal(GOOD, *words)
 
 
-def test_regression_34_a_reference_for_a_method_without_one(load: Any, refusal: Any) -> None:
+def test_a_reference_for_a_method_without_one(load: Any, refusal: Any) -> None:
     alone = run_config(Options, {}, uses_reference=lambda options: False)
     for word in ("reference=base", "cache_reference=true"):
         assert refusal(GOOD, word, kind=alone).startswith(f"override '{word}': `{word.partition('=')[0]}` has no effect")

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 
 import torch
 
@@ -21,10 +22,17 @@ from benchmarks.studies.study import Study
 
 STUDIES = {
     path.stem: ".".join(path.relative_to(ROOT).with_suffix("").parts)
-    for path in sorted((ROOT / "benchmarks").rglob("*.py"))
+    for path in sorted((ROOT / "studies").rglob("*.py"))
     if "\nSTUDY = " in path.read_text(encoding="utf-8")
 }
 """The module of each study: every file that has a `STUDY`."""
+PAGE_WRITERS = {
+    "ai_feedback": "benchmarks.ai_feedback_page:write",
+    "fine_grained": "benchmarks.steps_page:write_fine_grained",
+    "process": "benchmarks.steps_page:write_process",
+    "weak_to_strong": "benchmarks.weak_to_strong_page:write",
+}
+"""Pages with a module of their own. It imports the study, so the study does not import it."""
 
 
 def main() -> None:
@@ -43,7 +51,8 @@ def main() -> None:
         for words, met in study.criterion(results).items() if options.seed is None else ():
             print(f"{'met' if met else 'not met'}: {words}", flush=True)
         if options.write:
-            print(study.write(results, ROOT / "docs" / "studies"), flush=True)
+            write_page = study.write or resolve_name(PAGE_WRITERS[name])
+            print(write_page(results, ROOT / "docs" / "studies"), flush=True)
 
 
 if __name__ == "__main__":

@@ -69,7 +69,7 @@ def test_rewardbench_weighs_its_sections_as_its_leaderboard_does() -> None:
 
 
 def test_the_best_of_n_by_one_judge_as_another_sees_it() -> None:
-    """methods.md G.1: proxy (.1, .9, .5, .3), gold (0, 2, 1, 3), n = 2 -> 1.833333."""
+    """Proxy (.1, .9, .5, .3), gold (0, 2, 1, 3), n = 2: the six pairs select gold 2, 1, 3, 2, 2, 1, whose mean is 1.833333."""
     scores, gold = [np.array([0.1, 0.9, 0.5, 0.3])], [np.array([0.0, 2, 1, 3])]
     found = values(best_of_n_figures(scores, gold, ["p"]))
     assert found == pytest.approx({"second/best_of_1": 1.5, "second/best_of_2": 11 / 6, "second/best_of_4": 2.0})

@@ -51,7 +51,7 @@ def many(count=40, width=3, seed=0, **changes):
 
 
 def loop_ece(margins, bins=10):
-    """methods.md C.8 by a loop over pairs and bins."""
+    """Reward model metrics, computed by a loop over pairs and bins."""
     p = [1 / (1 + math.exp(-m)) for m in margins]
     total = 0.0
     for b in range(bins):

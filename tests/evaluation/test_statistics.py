@@ -195,7 +195,7 @@ def test_all_right_is_not_certainty():
     ],
 )
 def test_calibration_error_oracles(confidences, correct, bins, error):
-    """The worked numbers of methods.md C.8."""
+    """Expected calibration error: the sum over bins of (share of samples) x |accuracy - mean confidence|."""
     assert expected_calibration_error(confidences, correct, bins) == pytest.approx(error, abs=1e-12)
 
 

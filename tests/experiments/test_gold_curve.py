@@ -17,7 +17,7 @@ from preftune.experiments.overoptimisation.curves import GoldCurve, features, fi
 
 @pytest.mark.parametrize(("form", "top", "gain"), [("rl", 10.312259, 3.093678), ("best_of_n", 1.666667, 0.833333)])
 def test_noise_free_data_recover_the_law(form: str, top: float, gain: float) -> None:
-    """methods.md, H.2: a 1 and b .3."""
+    """The scaling laws of Gao et al. (arXiv 2210.10760) with alpha = 1 and beta = .3."""
     distance = np.linspace(0.4, 12, 20)
     gold = features(distance, form) @ [1.0, 0.3]
     found = fit(GoldCurve(form, distance, distance, gold, np.arange(20.0)))
@@ -46,7 +46,7 @@ def test_a_run_is_read_from_its_metrics_and_the_best_step_is_named(tmp_path: Pat
 
 
 def test_best_of_n_against_a_proxy_with_heavy_tails() -> None:
-    """studies.md, E2's pilot: with rare large errors of the proxy the gold score rises, then falls."""
+    """With rare large errors of the proxy the gold score rises, then falls."""
     random = np.random.default_rng(0)
     examples = []
     for n in range(60):

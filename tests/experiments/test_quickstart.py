@@ -465,7 +465,7 @@ def test_values_are_sums_of_token_values_whatever_the_budget():
 
 
 def test_sequence_kl_is_unbiased_by_enumeration():
-    """methods.md 0.5: pi = (.5, .5), ref = (.8, .2): the mean of k3 under pi is KL = 0.223144."""
+    """pi = (.5, .5), ref = (.8, .2): the mean of k3 under pi is KL = .5 ln(.5 / .8) + .5 ln(.5 / .2) = 0.223144."""
     pi, ref = np.log([0.5, 0.5]), np.log([0.8, 0.2])
     estimates = sequence_kl([pi[:1], pi[1:]], [ref[:1], ref[1:]])
     assert estimates == pytest.approx([0.129996, 0.316291], abs=1e-6)

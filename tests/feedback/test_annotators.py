@@ -1,4 +1,4 @@
-"""Per-annotator normalisation beside hand-worked numbers (methods A.3) and a plain least-squares solve."""
+"""Per-annotator normalisation beside worked examples and a plain least-squares solve."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ def classifier(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("budget", [64, 4096])
-def test_regression_17_and_43_a_score_is_the_same_alone_in_company_and_in_any_order(classifier: Path, budget: int) -> None:
+def test_and_43_a_score_is_the_same_alone_in_company_and_in_any_order(classifier: Path, budget: int) -> None:
     judge = open_judge(JudgeConfig(use=str(classifier)), tokens_per_microbatch=budget, **CPU).judge
     together = ask(judge, RECORDS)
     alone = [ask(judge, [one])[0] for one in RECORDS]
@@ -66,7 +66,7 @@ def test_regression_17_and_43_a_score_is_the_same_alone_in_company_and_in_any_or
             assert score == pytest.approx((states @ model.score.weight[0]).item(), abs=1e-5)
 
 
-def test_regression_27_scores_stay_with_their_prompt_after_a_shuffle() -> None:
+def test_scores_stay_with_their_prompt_after_a_shuffle() -> None:
     judge = open_judge(JudgeConfig(use="length"), **CPU).judge
     order = np.random.default_rng(0).permutation(len(RECORDS))
     shuffled = ask(judge, [RECORDS[i] for i in order])

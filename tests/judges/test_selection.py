@@ -101,7 +101,7 @@ def test_a_prompt_s_only_pair_keeps_its_id() -> None:
     assert [one.id for one in selection.pairs([two, three], "all").examples] == ["a", "b-0", "b-1", "b-2"]
 
 
-# ---- majority and weighted votes over final answers (methods.md, I)
+# ---- majority and weighted votes over final answers (self-consistency, arXiv 2203.11171)
 
 
 def example(*answers: tuple[str, float | None]) -> Example:

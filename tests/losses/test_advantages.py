@@ -1,4 +1,4 @@
-"""Advantages beside the hand-worked numbers of methods D.2, D.11-D.13 and D.17, slow loops over the definitions, and identities."""
+"""Advantages beside worked examples of GAE (arXiv 1506.02438), REINFORCE++ (2501.03262), GRPO (2402.03300) and RLOO (2402.14740), slow loops over the definitions, and identities."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_a_perfect_critic_leaves_no_advantage() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_regression_21_gae_steps_over_masked_tokens_inside_a_response(seed: int) -> None:
+def test_gae_steps_over_masked_tokens_inside_a_response(seed: int) -> None:
     """A tool's output between two turns: as if its tokens were not there, and 0 on them."""
     rewards, values, mask = rows(seed, holes=True)
     found = [gae(rewards, values, mask, 0.9, 0.8), k_step(rewards, values, mask, 2, 0.9)]
@@ -176,7 +176,7 @@ def test_the_discount_is_1_unless_told() -> None:
     assert reward_to_go(rewards, all_of(rewards), 0.5).tolist() == [[3, 4, 4]]
 
 
-def test_regression_09_whitening_counts_valid_tokens_only() -> None:
+def test_whitening_counts_valid_tokens_only() -> None:
     """Advantages of ragged responses have the moments of the valid tokens laid end to end, however much padding there is."""
     rewards, values, mask = rows(11)
     found, _ = gae(rewards, values, mask)
@@ -260,7 +260,7 @@ def test_leave_one_out_is_a_loop_over_the_others(seed: int) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("score", [0.0, 0.1, 1 / 3, 1e6 + 0.1, -7.3])
-def test_regression_10_equal_scores_give_exactly_0(score: float, dtype: torch.dtype) -> None:
+def test_equal_scores_give_exactly_0(score: float, dtype: torch.dtype) -> None:
     """A mean of equal numbers need not be the number: (.1 + .1 + .1) / 3 is not .1."""
     scores = torch.full((1, 3), score, dtype=dtype)
     for present in (all_of(scores), torch.tensor([[True, False, True]]), torch.tensor([[False, True, False]]), ~all_of(scores)):
@@ -269,7 +269,7 @@ def test_regression_10_equal_scores_give_exactly_0(score: float, dtype: torch.dt
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_regression_10_advantages_are_normalised_once(seed: int) -> None:
+def test_advantages_are_normalised_once(seed: int) -> None:
     """Of scores far from 0: mean 0 and deviation 1, so of both signs, and normalising again changes nothing."""
     scores = 100 + torch.randn(3, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
     found = group_relative(scores, all_of(scores), eps=0.0)
@@ -279,7 +279,7 @@ def test_regression_10_advantages_are_normalised_once(seed: int) -> None:
 
 
 @given(SEEDS)
-def test_regression_27_no_shuffle_mixes_groups(seed: int) -> None:
+def test_no_shuffle_mixes_groups(seed: int) -> None:
     """Prompts and responses in any order, and each prompt alone, give the same advantages."""
     scores, present = grid(seed)
     mix = torch.Generator().manual_seed(seed)

@@ -1,4 +1,4 @@
-"""DPO's family against the hand-worked numbers of methods E.1 to E.6, identities of the papers, and optima found by descent."""
+"""DPO's family against worked examples of the formulas in docs/reference/methods.md, identities of the papers, and optima found by descent."""
 
 from __future__ import annotations
 
@@ -186,7 +186,7 @@ COMPARED = [name for name, method in METHODS.items() if "reference_free" in meth
 
 
 @pytest.mark.parametrize("name", COMPARED)
-def test_regression_08_the_loss_of_a_policy_that_is_its_reference_is_known(name: str) -> None:
+def test_the_loss_of_a_policy_that_is_its_reference_is_known(name: str) -> None:
     """ln 2 for the logistic ones, 1 for the hinge, 1 / (4 beta^2) for IPO: 25 at its default."""
     logps = [[-0.5, -1.0, -0.25], [-2.0, -1.5]]
     method = find(name)
@@ -291,7 +291,7 @@ def test_alpha_lies_between_reverse_and_forward(u: float) -> None:
 
 @pytest.mark.parametrize("kind", ["reverse_kl", "forward_kl", "js", "alpha"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_regression_37_divergences_stay_finite_and_go_on_rising(kind: str, dtype: torch.dtype) -> None:
+def test_divergences_stay_finite_and_go_on_rising(kind: str, dtype: torch.dtype) -> None:
     """exp(-u) overflows fp32 from u = -89; here its tangent goes on, and the norm of a gradient, a sum of squares, fits too."""
     u = torch.tensor([-1e4, -900.0, -90.0, -31.0, -29.0, 0.0, 40.0, 1e4], dtype=dtype, requires_grad=True)
     values = divergence(u, kind, 0.5 if kind == "alpha" else None)
@@ -349,7 +349,7 @@ def test_simpo_by_hand() -> None:
 
 
 @pytest.mark.parametrize("name", ["simpo", "orpo", "cpo", "slic", "dpo", "dpo_len", "ipo"])
-def test_regression_13_one_token_and_none_beside_it_give_numbers(name: str) -> None:
+def test_one_token_and_none_beside_it_give_numbers(name: str) -> None:
     """A response of one token, and the empty place of a prompt with fewer responses, where a mean would be 0 / 0."""
     method = find(name)
     tokenized = [tiny.record(2, (1, 1), seed=1), tiny.record(2, (1, 2, 3), seed=2)]
@@ -383,7 +383,7 @@ def test_the_imitation_term_is_the_mean_over_the_best_responses_tokens(name: str
 
 @pytest.mark.parametrize("name", ["dpo", "hinge", "cdpo", "robust", "simpo"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_regression_37_large_gaps_stay_finite(name: str, dtype: torch.dtype) -> None:
+def test_large_gaps_stay_finite(name: str, dtype: torch.dtype) -> None:
     """log(1 + exp(x)) overflows fp32 from x = 88.7; these go on as lines, and SimPO's margin counts out there too."""
     pair_loss = {**LOSSES, "hinge": hinge}[name]
     gap = torch.tensor([-1e30, -1e3, -89.0, 89.0, 1e3, 1e30], dtype=dtype, requires_grad=True)
@@ -393,7 +393,7 @@ def test_regression_37_large_gaps_stay_finite(name: str, dtype: torch.dtype) -> 
     assert simpo(t(-1000.0), t(0.0), 1.0, 7.0).item() == pytest.approx(1007)
 
 
-def test_regression_29_differences_of_long_responses_survive_single_precision() -> None:
+def test_differences_of_long_responses_survive_single_precision() -> None:
     """Four thousand tokens of -2.5 in fp32 beside a reference of almost the same sum: the margin is right to 1e-9."""
     method, n = find("dpo"), 4000
     batch = collate([tiny.record(2, (n, n))], reduction=method.loss.reduction)

@@ -1,4 +1,4 @@
-"""KL estimators against enumeration of a small vocabulary (methods 0.5), and the two coefficients (methods D.6)."""
+"""KL estimators against enumeration of a small vocabulary, and the adaptive coefficients of arXiv 1909.08593 and 1707.06347."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ POLICY, REFERENCE = t(0.5, 0.5).log(), t(0.8, 0.2).log()
         ("k3_is", [0.129996, 0.316291], 0.223144, [-0.3466, 0.3466]),
     ],
 )
-def test_regression_12_estimators_by_hand(kind: str, values: list[float], mean: float, gradient: list[float]) -> None:
+def test_estimators_by_hand(kind: str, values: list[float], mean: float, gradient: list[float]) -> None:
     found = kl_estimate(POLICY, REFERENCE, kind)  # type: ignore[arg-type]
     assert found.tolist() == pytest.approx(values, abs=1e-6) and found.mean().item() == pytest.approx(mean, abs=1e-6)
     assert expected(kind, POLICY.clone().requires_grad_(), REFERENCE)[1].tolist() == pytest.approx(gradient, abs=1e-4)
@@ -75,7 +75,7 @@ def test_the_gradient_of_a_token_by_hand() -> None:
 
 
 @given(WORDS)
-def test_regression_12_mean_values_by_enumeration(words: tuple[list[float], ...]) -> None:
+def test_mean_values_by_enumeration(words: tuple[list[float], ...]) -> None:
     """k1 and k3 are unbiased on the policy's own tokens, k2 and k3 nowhere negative, k3_is unbiased on any policy's tokens."""
     policy, reference, drawn = map(log_softmax, words)
     logits, true = t(*words[0]).requires_grad_(), divergence(policy, reference)
@@ -87,7 +87,7 @@ def test_regression_12_mean_values_by_enumeration(words: tuple[list[float], ...]
 
 
 @given(WORDS)
-def test_regression_12_mean_gradients_by_enumeration(words: tuple[list[float], ...]) -> None:
+def test_mean_gradients_by_enumeration(words: tuple[list[float], ...]) -> None:
     logits, reference, drawn = t(*words[0]).requires_grad_(), log_softmax(words[1]), log_softmax(words[2])
     reverse = slope(divergence(logits.log_softmax(0), reference), logits)
     forward = slope(divergence(reference, logits.log_softmax(0)), logits)
@@ -99,7 +99,7 @@ def test_regression_12_mean_gradients_by_enumeration(words: tuple[list[float], .
 
 
 @given(WORDS, st.sampled_from(["k2", "k3", "k3_is", "k1_weighted"]))
-def test_regression_11_the_penalty_moves_the_policy_towards_its_reference(words: tuple[list[float], ...], kind: str) -> None:
+def test_the_penalty_moves_the_policy_towards_its_reference(words: tuple[list[float], ...], kind: str) -> None:
     """A small step down the mean gradient brings the policy nearer, by finite differences of the exact divergence.
 
     Under k3 that is KL(reference || policy). The other divergence can rise.
@@ -117,7 +117,7 @@ def test_regression_11_the_penalty_moves_the_policy_towards_its_reference(words:
 
 
 @given(WORDS, st.floats(0.01, 2))
-def test_regression_11_the_penalty_in_the_reward_has_the_same_sign(words: tuple[list[float], ...], beta: float) -> None:
+def test_the_penalty_in_the_reward_has_the_same_sign(words: tuple[list[float], ...], beta: float) -> None:
     """REINFORCE on - beta k1 alone has the mean gradient beta grad KL(pi || ref), by enumeration."""
     logits, reference = t(*words[0]).requires_grad_(), log_softmax(words[1])
     logp = logits.log_softmax(0)

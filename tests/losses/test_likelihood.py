@@ -61,7 +61,7 @@ def test_a_metric_shows_nan_and_infinity() -> None:
     assert all(ratio[0].isnan() for name, ratio in found.items() if name != "rejected_reward")
 
 
-def test_regression_35_a_mean_is_its_parts_added_up() -> None:
+def test_a_mean_is_its_parts_added_up() -> None:
     """Micro-batches of unlike sizes: numerators and denominators add to the whole's mean; what the mask hides may be NaN."""
     values = torch.tensor([[1.0, 2.0, float("nan")], [6.0, float("nan"), float("nan")]])
     mask = torch.tensor([[1, 1, 0], [1, 0, 0]])

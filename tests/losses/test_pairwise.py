@@ -1,4 +1,4 @@
-"""Pairwise reward model against the hand-worked numbers of methods C.2, and finite differences."""
+"""Pairwise reward model against worked examples of the Bradley-Terry loss -log sigmoid(r_chosen - r_rejected), and finite differences."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_centering_adds_the_square_of_the_pairs_sum() -> None:
 
 @pytest.mark.parametrize("gap", [89.0, 1e3, 1e30])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_regression_37_large_differences_stay_finite(gap: float, dtype: torch.dtype) -> None:
+def test_large_differences_stay_finite(gap: float, dtype: torch.dtype) -> None:
     """log(1 + exp(x)) overflows from x = 88.7 in fp32; softplus is x, with slope 1 over the pairs."""
     rewards = torch.tensor([[0.0, gap]], dtype=dtype, requires_grad=True)
     loss = bradley_terry(rewards[0, 0], rewards[0, 1])
@@ -119,7 +119,7 @@ def strengths(*values: float) -> Tensor:
 
 
 @pytest.mark.parametrize("gap", [89.0, 1e3, 1e30])
-def test_regression_37_a_margin_is_honoured_and_nothing_overflows(gap: float) -> None:
+def test_a_margin_is_honoured_and_nothing_overflows(gap: float) -> None:
     """log(1 + exp(x)) overflows from x = 88.7 in fp32, and drops the margin; here the loss is gap + margin with slope 1."""
     rewards = torch.tensor([[0.0, gap]], requires_grad=True)
     loss = reward_pairwise(rewards, ranked(2).float(), torch.ones(1), strength=3 * ranked(2).float())[0]
@@ -207,7 +207,7 @@ def test_metrics_count_each_pair_once_and_each_prompt_alike() -> None:
     assert not any(part.requires_grad for ratio in metrics.values() for part in ratio)
 
 
-# ---- pointwise regression on ratings (methods C.1) beside torch's own mean squared error and loops
+# ---- pointwise regression on ratings beside torch's own mean squared error and loops
 
 
 NAN = float("nan")

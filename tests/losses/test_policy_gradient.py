@@ -1,4 +1,4 @@
-"""Policy gradient losses beside the hand-worked numbers of methods D.3, D.4, D.6, D.12 and D.13, finite differences and enumeration."""
+"""Policy gradient losses beside worked examples of PPO (arXiv 1707.06347), GRPO (2402.03300) and RLOO (2402.14740), finite differences and enumeration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""RRHF, PRO, KnowPAT and listwise DPO beside hand-worked numbers (methods E.7, F.1-F.3), slow loops and finite differences."""
+"""RRHF, PRO, KnowPAT and listwise DPO beside worked examples of the formulas in docs/reference/methods.md, slow loops and finite differences."""
 
 from __future__ import annotations
 
@@ -362,7 +362,7 @@ def test_equal_lengths_give_what_the_papers_own_code_gives() -> None:
 
 
 @pytest.mark.parametrize("k", [2, 3, 4, 5, 9])
-def test_regression_40_knowpat_takes_any_number_of_responses(k: int) -> None:
+def test_knowpat_takes_any_number_of_responses(k: int) -> None:
     """A hard-coded 3 instead of n - 1; and 0/0 where all mean log-probabilities are equal: there every weight is 1."""
     logp = torch.full((1, k), -0.7, dtype=torch.float64, requires_grad=True)
     loss, _ = knowpat(ranked(logp, torch.arange(k, 0, -1.0).unsqueeze(0)), 1.0)
@@ -371,7 +371,7 @@ def test_regression_40_knowpat_takes_any_number_of_responses(k: int) -> None:
     assert loss.item() == pytest.approx(each + 0.7) and slope.isfinite().all() and (slope != 0).all()
 
 
-def test_regression_40_equal_scores_beside_others_that_differ() -> None:
+def test_equal_scores_beside_others_that_differ() -> None:
     """The weights of each prompt are its own, and an absent response's 0 is not the largest of them."""
     weights = mu(t([-1.0, -1.0, 0.0], [-1.0, -3.0, -2.0]), t([1, 1, 0], [1, 1, 1]) > 0)
     assert weights[0, :2].tolist() == [1, 1] and weights[1].tolist() == [1, 0, 0.5]
@@ -379,7 +379,7 @@ def test_regression_40_equal_scores_beside_others_that_differ() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("size", [89.0, 1e3, 1e30])
-def test_regression_41_pro_is_a_logsumexp_at_any_size(size: float, dtype: torch.dtype) -> None:
+def test_pro_is_a_logsumexp_at_any_size(size: float, dtype: torch.dtype) -> None:
     """Exponentials with an epsilon overflow at 89 in fp32, and below -700 the epsilon is all that is left."""
     scores = torch.tensor([[3.0, 2.0, 1.0]], dtype=dtype)
     for ratings, (one, two) in ((None, (1, 1)), (scores, (1, 2))):  # what a gap of 1 and of 2 multiplies with
@@ -393,7 +393,7 @@ def test_regression_41_pro_is_a_logsumexp_at_any_size(size: float, dtype: torch.
             assert slope.isfinite().all()
 
 
-def test_regression_41_gap_contrast_drops_negatives_without_a_gap() -> None:
+def test_gap_contrast_drops_negatives_without_a_gap() -> None:
     """Tied ratings are no negatives: (3, 3, 1) contrasts the first and second with the third alone, by a gap of 2."""
     values = t([-0.5, -0.2, -1.0])
     expected = sum(math.log1p(math.exp(2 * (-1.0 - v))) for v in (-0.5, -0.2))

@@ -1,4 +1,4 @@
-"""Rewards of tokens beside the hand-worked numbers of methods D.1, D.8, D.15 and D.16, TRL's own rewards, and identities."""
+"""Rewards of tokens beside worked examples of the KL-shaped reward (arXiv 1909.08593) and span rewards (2306.01693), TRL's own rewards, and identities."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_a_missing_end_by_hand(mode: Any, scores: list[float], weights: list[flo
 
 
 @pytest.mark.parametrize("mode, wanted", [("subtract", [0.0, -0.5]), ("replace", [0.0, -0.5]), ("mask", [0.0, 0.0])])
-def test_regression_20_the_penalty_of_a_missing_end_fires_on_a_score_of_0(mode: Any, wanted: list[float]) -> None:
+def test_the_penalty_of_a_missing_end_fires_on_a_score_of_0(mode: Any, wanted: list[float]) -> None:
     assert missing_end(t([0.0, 0.0]), torch.tensor([[True, False]]), mode, 0.5)[0].tolist() == [wanted]
 
 
@@ -65,7 +65,7 @@ def test_overlong_is_trl_s(longest: int, buffer: int) -> None:
 # ---------------------------------------------------------------- where a score lands, D.1
 
 
-def test_regression_20_the_score_is_on_the_last_token_and_never_on_padding() -> None:
+def test_the_score_is_on_the_last_token_and_never_on_padding() -> None:
     lengths = torch.tensor([1, 3, 5, 0])
     found = placed(t(2.0, -1.0, 0.5, 9.0), lengths, 5)
     assert found.tolist() == [[2, 0, 0, 0, 0], [0, 0, -1, 0, 0], [0, 0, 0, 0, 0.5], [0, 0, 0, 0, 0]]
@@ -73,7 +73,7 @@ def test_regression_20_the_score_is_on_the_last_token_and_never_on_padding() -> 
     assert (found[~mask] == 0).all() and found.sum(1).tolist() == [2, -1, 0.5, 0]
 
 
-def test_regression_20_a_score_of_0_is_a_score() -> None:
+def test_a_score_of_0_is_a_score() -> None:
     """It is placed, and it counts among its group's."""
     assert placed(t(0.0), torch.tensor([2]), 3).tolist() == [[0, 0, 0]]
     assert placed(t(NAN), torch.tensor([2]), 3).isnan().tolist() == [[False, True, False]]  # and what is missing is not 0

@@ -1,4 +1,4 @@
-"""The critic's loss and explained variance beside the hand-worked numbers of methods D.5."""
+"""The critic's loss and explained variance beside worked examples of the clipped value loss."""
 
 from __future__ import annotations
 

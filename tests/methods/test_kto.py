@@ -111,7 +111,7 @@ steps = st.lists(st.tuples(words(3), st.lists(words(4), min_size=1, max_size=3))
 
 
 @given(steps)
-def test_regression_28_mismatched_pairs_are_really_mismatched_in_any_step(step: list[tuple[str, list[str]]]) -> None:
+def test_mismatched_pairs_are_really_mismatched_in_any_step(step: list[tuple[str, list[str]]]) -> None:
     """Few letters, so that prompts and responses meet again and again: no pair of the survey is a pair of the step, none is too long."""
     tokenized = [of(prompt, *responses) for prompt, responses in step]
     pairs = {(prompt, response) for prompt, responses in step for response in responses}
@@ -130,19 +130,19 @@ def test_regression_28_mismatched_pairs_are_really_mismatched_in_any_step(step: 
 
 
 @pytest.mark.parametrize("size", [2, 3, 5, 8])
-def test_regression_28_each_prompt_meets_the_responses_of_the_next_record(size: int) -> None:
+def test_each_prompt_meets_the_responses_of_the_next_record(size: int) -> None:
     """In even and odd steps alike: the responses are those of the step, each once, turned by one."""
     tokenized = [of(f"prompt {i}", f"yes {i}", f"no {i}") for i in range(size)]
     assert texts(mismatched(tokenized)) == [(f"prompt {i}", f"yes {(i + 1) % size}", f"no {(i + 1) % size}") for i in range(size)]
 
 
-def test_regression_28_a_step_of_one_record_has_no_mismatched_pair() -> None:
+def test_a_step_of_one_record_has_no_mismatched_pair() -> None:
     assert mismatched([of("p", "yes", "no")]) == [] and mismatched([]) == []
     learner = learner_of("kto")
     assert learner.survey([KTO.loss.select_responses(tiny.record(5, (4, 3)), KTO.options())]) == 0.0
 
 
-def test_regression_28_duplicated_prompts_meet_other_prompts_and_use_every_response() -> None:
+def test_duplicated_prompts_meet_other_prompts_and_use_every_response() -> None:
     """Records of one response each, two for a prompt, as in converted pairs: not the desirable ones alone make the baseline."""
     tokenized = [of("p", "p yes"), of("p", "p no"), of("q", "q yes"), of("q", "q no"), of("r", "r yes"), of("r", "r no")]
     found = texts(mismatched(tokenized))
@@ -150,7 +150,7 @@ def test_regression_28_duplicated_prompts_meet_other_prompts_and_use_every_respo
     assert mismatched([of("p", "yes"), of("p", "no"), of("p", "well")]) == []
 
 
-def test_regression_28_a_response_that_the_prompt_has_too_is_no_mismatch() -> None:
+def test_a_response_that_the_prompt_has_too_is_no_mismatch() -> None:
     found = texts(mismatched([of("p", "no idea"), of("q", "no idea"), of("r", "yes")]))
     assert found == [("p", "yes"), ("q", "yes"), ("r", "no idea")]
     assert texts(mismatched([of("p", "no"), of("q", "no")])) == []

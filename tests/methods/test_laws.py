@@ -168,7 +168,7 @@ def forests(draw) -> list[TokenizedRecord]:
 @pytest.mark.few(8)
 @every_method
 @given(forests(), st.data())
-def test_regression_01_any_cut_into_micro_batches_gives_the_same_gradient(method: Method, tokenized: list[TokenizedRecord], data) -> None:
+def test_any_cut_into_micro_batches_gives_the_same_gradient(method: Method, tokenized: list[TokenizedRecord], data) -> None:
     table = Table.of(tokenized)
     at = data.draw(st.lists(st.integers(0, 4), min_size=len(tokenized), max_size=len(tokenized)))
     parts = [[t for t, part in zip(tokenized, at, strict=True) if part == p] for p in range(5)]
@@ -314,7 +314,7 @@ def loss_of(method: Method, model: LanguageModel | RewardModel, reference: Langu
 
 @pytest.mark.few(8)
 @every_method
-def test_regression_01_a_real_model_gets_one_gradient_however_it_accumulates(method: Method) -> None:
+def test_a_real_model_gets_one_gradient_however_it_accumulates(method: Method) -> None:
     """(4, 1), (2, 2) and (1, 4) micro-batches of ragged records, after a step away from the reference."""
     model, reference = models(method)
     kept = [

@@ -45,7 +45,7 @@ def trees_of(example: Example, method: str = "reward_process", **settings: objec
 
 
 def test_worked_numbers() -> None:
-    """methods.md, I: steps .9, .8, .95 give the product .684 and the minimum .8."""
+    """Steps .9, .8, .95 give the product .684 and the minimum .8."""
     right, own = torch.tensor([0.9, 0.8, 0.95, 1.0, 1.0]), torch.tensor([0, 0, 0, 1, 1])
     assert over_steps(right, own, 2, "product").tolist() == pytest.approx([0.684, 1.0])
     assert over_steps(right, own, 2, "min").tolist() == pytest.approx([0.8, 1.0])
@@ -205,7 +205,7 @@ def rollout(places: dict[int, float], score: float = 0.0) -> RolloutTensors:
 
 
 def test_rewards_of_spans_by_hand() -> None:
-    """methods.md, D.16: one span over everything is one reward for everything; a span's reward counts for the tokens up to its end."""
+    """Fine-grained rewards (arXiv 2306.01693): one span over everything is one reward for everything; a span's reward counts for the tokens up to its end."""
     settings = find("ppo").options.model_validate({"whiten": False, "lam": 1.0})
     advantages = lambda one: with_critic(one, settings, 0.0)[0][0]
     torch.testing.assert_close(advantages(rollout({5: 0.7})), advantages(rollout({}, score=0.7)))

@@ -203,7 +203,7 @@ def test_the_order_of_responses_does_not_matter_where_several_are_best(method: M
 
 
 @given(tokenized=forests())
-def test_regression_01_with_score_gaps_too_any_cut_gives_the_same_gradient(tokenized: list[TokenizedRecord]) -> None:
+def test_with_score_gaps_too_any_cut_gives_the_same_gradient(tokenized: list[TokenizedRecord]) -> None:
     table = Table.of(tokenized)
     assert_same(step(WITH_GAPS, table, [[record] for record in tokenized]), step(WITH_GAPS, table, [tokenized]))
 
@@ -211,7 +211,7 @@ def test_regression_01_with_score_gaps_too_any_cut_gives_the_same_gradient(token
 # ---------------------------------------------------------------- by hand
 
 
-def test_regression_39_rrhf_by_hand_on_two_records_of_three() -> None:
+def test_rrhf_by_hand_on_two_records_of_three() -> None:
     """Every record's pairs count, also where the best stands first, and fine-tuning is a mean over the response's own tokens.
 
     Record 1, best first: means (-1, -.5, -2), so .5 for the second that is likelier than the first; its best: 1 a token, 2 in all.
@@ -228,7 +228,7 @@ def test_regression_39_rrhf_by_hand_on_two_records_of_three() -> None:
 
 
 @pytest.mark.parametrize("method", ROWS[:3], ids=lambda method: method.name)
-def test_regression_41_every_token_of_a_response_counts_alike_to_the_last(method: Method) -> None:
+def test_every_token_of_a_response_counts_alike_to_the_last(method: Method) -> None:
     """A shifted mask drops the last token, which ends the turn, of the longest response alone."""
     record = kept(method, judged(*(Response("r", rank=r) for r in (2, 1, 3)), sizes=(3, 6, 4)))
     tokens = torch.tensor([-0.5] * 3 + [-2.0] * 6 + [-1.0] * 4, dtype=torch.float64, requires_grad=True)
@@ -257,7 +257,7 @@ def test_the_first_loss_of_listwise_dpo_counts_who_competes() -> None:
 
 
 @pytest.mark.parametrize("method", [*ROWS[:3], WITH_GAPS], ids=lambda method: method.name)
-def test_regression_38_neither_padding_nor_batch_mates_change_a_record_s_loss(method: Method) -> None:
+def test_neither_padding_nor_batch_mates_change_a_record_s_loss(method: Method) -> None:
     """A length that counts padding changes with the longest of the batch: alone, beside a long mate, packed and as padded rows."""
     inner = tiny.model(seed=5, scale=2.0)
     inner.set_attn_implementation(NAME)

@@ -76,7 +76,7 @@ def variant(name: str) -> tuple[Method, Any]:
 
 @every_variant
 @given(judged(), st.data())
-def test_regression_01_any_cut_into_micro_batches_gives_the_same_gradient(name: str, tokenized: list[TokenizedRecord], data) -> None:
+def test_any_cut_into_micro_batches_gives_the_same_gradient(name: str, tokenized: list[TokenizedRecord], data) -> None:
     method, options = variant(name)
     tokenized = [only_one_best(record) for record in tokenized]
     table = table_of(tokenized, method.loss.scoring(options).heads)

@@ -54,7 +54,7 @@ def test_what_prompts_begin_with_is_in_the_row_once():
 
 @pytest.mark.parametrize("tokenized", RECORDS_BY_NAME)
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
-def test_regression_22_packed_equals_plain_forward_and_gradient(kind, tokenized):
+def test_packed_equals_plain_forward_and_gradient(kind, tokenized):
     tokenized = RECORDS_BY_NAME[tokenized]
     packed, plain = tree_model(kind), tiny.model(kind)
     plain.set_attn_implementation("eager")
@@ -75,7 +75,7 @@ def test_regression_22_packed_equals_plain_forward_and_gradient(kind, tokenized)
 
 @pytest.mark.parametrize("tokenized", RECORDS_BY_NAME)
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
-def test_regression_23_padded_rows_equal_packed(kind, tokenized):
+def test_padded_rows_equal_packed(kind, tokenized):
     model, batch = tree_model(kind), collate(RECORDS_BY_NAME[tokenized])
     packed, states = model(batch), model.backbone(batch)
     model.backbone.use_packed(False)

@@ -214,7 +214,7 @@ def theirs_scores(model: Any, tokenized: list[Any]) -> torch.Tensor:
         return torch.stack([model(input_ids=torch.tensor([row])).logits[0, 0] for row in rows_of(tokenized)])
 
 
-def test_regression_18_a_reward_models_adapter_brings_its_head(base: Path, tmp_path: Path) -> None:
+def test_a_reward_models_adapter_brings_its_head(base: Path, tmp_path: Path) -> None:
     folder = adapter(base, tmp_path / "adapter", classifier=True, modules_to_save=["score"])
     model = load.load_classifier(load.locate(str(folder)))
     start = AutoModelForSequenceClassification.from_pretrained(base, num_labels=1)
@@ -232,7 +232,7 @@ def test_regression_18_a_reward_models_adapter_brings_its_head(base: Path, tmp_p
 
 
 @pytest.mark.parametrize("start", ["language model", "classifier"])
-def test_regression_18_our_own_reward_adapter_brings_its_head(start: str, base: Path, tmp_path: Path) -> None:
+def test_our_own_reward_adapter_brings_its_head(start: str, base: Path, tmp_path: Path) -> None:
     """`final/adapter` of a run with LoRA is the same reward model as `final`, for us and for peft."""
     model = base
     if start == "classifier":
@@ -276,7 +276,7 @@ def trl_reward(base: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple[Pa
 
 
 @pytest.mark.parametrize("which", [0, 1], ids=["whole", "adapter"])
-def test_regression_17_18_a_reward_model_of_trl_scores_as_in_trl_and_trains_on(which: int, trl_reward: Any, tmp_path: Path) -> None:
+def test_a_reward_model_of_trl_scores_as_in_trl_and_trains_on(which: int, trl_reward: Any, tmp_path: Path) -> None:
     """Its tokenizer pads with the token that ends a turn, and every response ends with it."""
     folder = trl_reward[which]
     expected = torch.load(folder / "scores.pt", weights_only=True)
@@ -289,7 +289,7 @@ def test_regression_17_18_a_reward_model_of_trl_scores_as_in_trl_and_trains_on(w
     torch.testing.assert_close(ours_scores(final, ended(RECORDS)), expected, atol=1e-2, rtol=1e-2)
 
 
-def test_regression_17_a_classifier_whose_pad_ends_turns_scores_at_the_last_token(base: Path, tmp_path: Path) -> None:
+def test_a_classifier_whose_pad_ends_turns_scores_at_the_last_token(base: Path, tmp_path: Path) -> None:
     """transformers looks for the last token that is no padding, and would read a response's end as padding."""
     classifier = AutoModelForSequenceClassification.from_pretrained(base, num_labels=1)
     classifier.config.pad_token_id = 2
@@ -324,7 +324,7 @@ def test_a_head_under_another_name_is_said_in_one_line(name: str, base: Path, tm
         load.load_classifier(load.locate(str(folder)))
 
 
-def test_regression_33_tensors_that_the_files_lack_never_start_at_random(base: Path, tmp_path: Path) -> None:
+def test_tensors_that_the_files_lack_never_start_at_random(base: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(base, tmp_path / "short")
     tensors = load_file(folder / "model.safetensors")
     del tensors["lm_head.weight"]

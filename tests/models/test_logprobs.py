@@ -52,7 +52,7 @@ def of_targets(*inputs, **options) -> Tensor:
 @pytest.mark.parametrize("rows", [1, 2, 7, 22, 23, 24, 1000])
 @pytest.mark.parametrize("bias", [True, False], ids=["bias", "no bias"])
 @pytest.mark.parametrize("options", OPTIONS, ids=IDS)
-def test_regression_15_chunked_equals_plain(options: dict, bias: bool, rows: int, monkeypatch) -> None:
+def test_chunked_equals_plain(options: dict, bias: bool, rows: int, monkeypatch) -> None:
     rows_at_once(monkeypatch, rows)
     hidden, weight, b, targets = inputs(bias=bias)
     ours = run(of_targets, (hidden, weight, b), hidden, weight, targets, bias=b, **options)
@@ -62,7 +62,7 @@ def test_regression_15_chunked_equals_plain(options: dict, bias: bool, rows: int
 
 
 @pytest.mark.parametrize("options", OPTIONS, ids=IDS)
-def test_regression_15_gradients_by_finite_differences(options: dict, monkeypatch) -> None:
+def test_gradients_by_finite_differences(options: dict, monkeypatch) -> None:
     rows_at_once(monkeypatch, 9)
     hidden, weight, bias, targets = inputs(dtype=torch.float64)
     function = lambda h, w, b: of_targets(h, w, targets, bias=b, compute=torch.float64, **options)
@@ -71,7 +71,7 @@ def test_regression_15_gradients_by_finite_differences(options: dict, monkeypatc
 
 @pytest.mark.parametrize("rows", [5, 100])
 @pytest.mark.parametrize("options", OPTIONS, ids=IDS)
-def test_regression_15_bf16_products_over_fp32_weights(options: dict, rows: int, monkeypatch) -> None:
+def test_bf16_products_over_fp32_weights(options: dict, rows: int, monkeypatch) -> None:
     """As autocast does it: bf16 products, fp32 softmax, fp32 gradients of fp32 leaves; chunks add up in fp32."""
     rows_at_once(monkeypatch, rows)
     hidden, weight, bias, targets = inputs()
@@ -100,7 +100,7 @@ def test_no_rows() -> None:
 
 
 @pytest.mark.parametrize("size", [1.0, 30.0])
-def test_regression_29_a_sum_over_4096_tokens_stays_near_float64(size: float) -> None:
+def test_a_sum_over_4096_tokens_stays_near_float64(size: float) -> None:
     """fp32 softmax and sum: within 1e-6, relatively; bf16 products, rounded before the softmax, within 1e-3."""
     random = torch.Generator().manual_seed(0)
     hidden = torch.randn(4096, 16, generator=random)

@@ -97,7 +97,7 @@ def test_merged_and_saved_it_gives_what_the_adapter_gave(kind: str, rslora: bool
     assert all("lora" in name for name in load_file(tmp_path / "final" / "adapter" / "adapter_model.safetensors"))
 
 
-def test_regression_18_a_reward_model_with_an_adapter_keeps_its_head(tmp_path: Path) -> None:
+def test_a_reward_model_with_an_adapter_keeps_its_head(tmp_path: Path) -> None:
     start = tiny.save(tmp_path / "start")
     model, _ = adapted("llama", reward=True)
     with torch.no_grad():

@@ -192,7 +192,7 @@ def test_one_response_becomes_0_and_keeps_its_scale() -> None:
 
 @pytest.mark.parametrize("kind", ["llama", "gpt2", "gpt_neox"])
 @pytest.mark.parametrize("scoring", [WEIGHTED, RULE, Scoring(mean=2.0, std=1 / 3)], ids=["weighted", "rule", "one head"])
-def test_regression_18_heads_and_scores_survive_saving_bit_for_bit(scoring: Scoring, kind: str, tmp_path: Path) -> None:
+def test_heads_and_scores_survive_saving_bit_for_bit(scoring: Scoring, kind: str, tmp_path: Path) -> None:
     start = tiny.save(tmp_path / "start", kind)
     model, tokenizer = model_of(scoring, start), load.load_tokenizer(load.locate(str(start)))
     save_model(model, tokenizer, tmp_path / "final")

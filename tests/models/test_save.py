@@ -88,7 +88,7 @@ def test_a_saved_policy_is_a_plain_model_with_equal_outputs(kind: str, tmp_path:
 
 @pytest.mark.few(4)
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
-def test_regression_17_43_a_saved_reward_model_scores_alike_whatever_the_padding_and_the_batch(kind: str, tmp_path: Path) -> None:
+def test_a_saved_reward_model_scores_alike_whatever_the_padding_and_the_batch(kind: str, tmp_path: Path) -> None:
     """pad == eos in the tokenizer, and every response ends with it."""
     source = load.locate(str(tiny.save(tmp_path / "start", kind)))
     torch.manual_seed(3)
@@ -121,7 +121,7 @@ def test_regression_17_43_a_saved_reward_model_scores_alike_whatever_the_padding
 
 
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
-def test_regression_18_a_reward_model_saved_and_loaded_is_bit_for_bit_the_same(kind: str, tmp_path: Path) -> None:
+def test_a_reward_model_saved_and_loaded_is_bit_for_bit_the_same(kind: str, tmp_path: Path) -> None:
     source = load.locate(str(tiny.save(tmp_path / "start", kind)))
     model, tokenizer = RewardModel(load.load_causal_lm(source)), load.load_tokenizer(source)
     choose_layout(model)
@@ -138,7 +138,7 @@ def test_regression_18_a_reward_model_saved_and_loaded_is_bit_for_bit_the_same(k
 
 
 @pytest.mark.parametrize("lora", [(), LORA], ids=["full", "LoRA"])
-def test_regression_18_the_trained_head_is_saved_and_trains_on_from_there(lora: tuple[str, ...], tiny_llama: Path, tmp_path: Path) -> None:
+def test_the_trained_head_is_saved_and_trains_on_from_there(lora: tuple[str, ...], tiny_llama: Path, tmp_path: Path) -> None:
     assert runs.train(command("reward", tiny_llama, tmp_path / "one", *lora)) == 0
     final = tmp_path / "one" / "final"
     last = sorted((tmp_path / "one" / "checkpoints").glob("step-*"))

@@ -59,7 +59,7 @@ def ours(model) -> LanguageModel:
 
 
 @pytest.mark.parametrize(("seeds", "baseline"), [((2, 1), False), ((1, 2), True)], ids=["baseline cut at 0", "baseline above 0"])
-def test_regression_28_kto_loss_gradient_and_baseline_equal_trl(rows, tmp_path, seeds, baseline):
+def test_kto_loss_gradient_and_baseline_equal_trl(rows, tmp_path, seeds, baseline):
     policy, reference = (tiny.model(seed=seed, max_position_embeddings=2048) for seed in seeds)
     frozen = ours(reference).eval().requires_grad_(False)
     method = find("kto")

@@ -248,7 +248,7 @@ def test_tokens_are_told_as_they_come_and_giving_up_keeps_what_has_ended() -> No
     assert 0 < len(some) < len(found) and all(s.ids == found[s.prompt, s.number].ids for s in some)
 
 
-def test_regression_16_an_adapter_speaks_in_the_rollout() -> None:
+def test_an_adapter_speaks_in_the_rollout() -> None:
     """After a large change of the adapter sampler and trainer agree, and both say something else than before."""
     model = policy()
     adapter = Adapter(model.hf, rank=4, alpha=8.0, dropout=0.0, targets="all-linear")
@@ -264,7 +264,7 @@ def test_regression_16_an_adapter_speaks_in_the_rollout() -> None:
 
 
 @pytest.mark.parametrize("temperature", [0.6, 1.4])
-def test_regression_14_the_drawing_distribution_is_reported_beside_temperature_1(temperature: float) -> None:
+def test_the_drawing_distribution_is_reported_beside_temperature_1(temperature: float) -> None:
     model = policy()
     found = drawn(model, Sampling(max_new_tokens=12, temperature=temperature, top_p=0.9), n=2)
     model.backbone.use_packed(False)

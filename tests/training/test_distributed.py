@@ -74,7 +74,7 @@ def assert_as_one(case: str, model: Path, folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_regression_35_torchrun_logs_and_ends_as_one_process(tiny_llama: Path, tmp_path: Path) -> None:
+def test_torchrun_logs_and_ends_as_one_process(tiny_llama: Path, tmp_path: Path) -> None:
     method, *words = CASES["dpo"]
     both = torchrun(command(method, tiny_llama, tmp_path / "two", *words), free_port())
     output, _ = both.communicate()
@@ -85,7 +85,7 @@ def test_regression_35_torchrun_logs_and_ends_as_one_process(tiny_llama: Path, t
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", [pytest.param(case, marks=() if case == "kto" else pytest.mark.slow) for case in CASES if case != "dpo"])
-def test_regression_35_two_processes_log_and_end_as_one(case: str, tiny_llama: Path, tmp_path: Path) -> None:
+def test_two_processes_log_and_end_as_one(case: str, tiny_llama: Path, tmp_path: Path) -> None:
     method, *words = CASES[case]
     both = run_world(runs._child, command(method, tiny_llama, tmp_path / "two", *words), str(tmp_path / "log"), "")
     assert both == [0, 0], (tmp_path / "log").read_text()

@@ -95,7 +95,7 @@ OPTIONS = {"reward": {"centering": 0.01}}
 
 @pytest.mark.few(8)
 @pytest.mark.parametrize("method", tiny.PER_RESPONSE)
-def test_regression_01_any_cut_into_micro_batches_gives_the_same_gradient(method: str) -> None:
+def test_any_cut_into_micro_batches_gives_the_same_gradient(method: str) -> None:
     tokenized, options = trees_of(method), OPTIONS.get(method, {})
     whole = one_step(learner_of(method, **options), tokenized)
     for budget in (1, 60):  # tokens: one record each, and several
@@ -134,7 +134,7 @@ def test_a_student_s_own_labels_do_not_depend_on_the_cut_into_micro_batches(meth
 
 
 @pytest.mark.parametrize("method", ["sft", "reward", "dpo"])  # one of each kind; for the others their objective's own tests stand
-def test_regression_01_the_gradient_is_that_of_the_loss_written_out(method: str) -> None:
+def test_the_gradient_is_that_of_the_loss_written_out(method: str) -> None:
     """The whole step's loss from separate plain forwards of transformers, response by response, differentiated by torch."""
     tokenized = trees_of(method)
     learner = learner_of(method)
@@ -172,7 +172,7 @@ def test_regression_01_the_gradient_is_that_of_the_loss_written_out(method: str)
 
 @pytest.mark.few(10)
 @pytest.mark.parametrize(("method", "lora"), [(name, False) for name in tiny.PER_RESPONSE] + [(name, True) for name in tiny.KINDS])
-def test_regression_15_every_path_gives_the_same_loss_and_gradient(method: str, lora: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_path_gives_the_same_loss_and_gradient(method: str, lora: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     from preftune.models import logprobs
 
     tokenized = trees_of(method)
@@ -183,7 +183,7 @@ def test_regression_15_every_path_gives_the_same_loss_and_gradient(method: str, 
     assert_same_step(one_step(learner_of(method, lora=lora), tokenized), plain)
 
 
-def test_regression_15_merged_base_weights_give_what_the_adapter_gives_after_training() -> None:
+def test_merged_base_weights_give_what_the_adapter_gives_after_training() -> None:
     """Frozen weights stay as they were, whichever path trains."""
     learner = learner_of("dpo", lora=True)
     before = {name: p.clone() for name, p in learner.model.named_parameters() if not p.requires_grad}
@@ -194,7 +194,7 @@ def test_regression_15_merged_base_weights_give_what_the_adapter_gives_after_tra
 
 @pytest.mark.few(8)
 @pytest.mark.parametrize(("method", "saving"), [(name, True) for name in tiny.PER_RESPONSE] + [("dpo", False), ("reward", False)])
-def test_regression_32_every_adapter_tensor_gets_a_gradient(method: str, saving: bool) -> None:
+def test_every_adapter_tensor_gets_a_gradient(method: str, saving: bool) -> None:
     """The B of an adapter starts at 0, so its A has a gradient from the second step on."""
     learner = learner_of(method, lora=True, saving=saving)
     learner.step(trees_of(method), 0)
@@ -206,7 +206,7 @@ def test_regression_32_every_adapter_tensor_gets_a_gradient(method: str, saving:
     assert dead == []
 
 
-def test_regression_31_the_learning_rate_is_its_closed_form(tiny_llama: Path, tmp_path: Path) -> None:
+def test_the_learning_rate_is_its_closed_form(tiny_llama: Path, tmp_path: Path) -> None:
     words = ("prompts_per_step=1", "epochs=1", "warmup=0.25", "min_lr_ratio=0.2", "lr=3e-4", "eval_fraction=0", "eval_every=null")
     assert runs.train(command("sft", tiny_llama, tmp_path / "run", *words)) == 0
     found = [row["lr"] for row in runs.rows(tmp_path / "run") if row["kind"] == "train"]
@@ -276,7 +276,7 @@ def first_loss(output: Path) -> float:
     ("variant", "precision"),
     [("full", "fp32"), ("full", "bf16"), ("LoRA", "fp32"), ("LoRA", "bf16"), ("checkpointing", "bf16"), ("LoRA, checkpointing", "fp32")],
 )
-def test_regression_08_the_first_logged_loss_of_dpo_is_ln_2(variant: str, precision: str, tiny_llama: Path, tmp_path: Path) -> None:
+def test_the_first_logged_loss_of_dpo_is_ln_2(variant: str, precision: str, tiny_llama: Path, tmp_path: Path) -> None:
     words = command("dpo", tiny_llama, tmp_path / "run", "max_steps=2", f"precision={precision}", *FIRST[variant])
     assert runs.train(words) == 0
     assert abs(first_loss(tmp_path / "run") - math.log(2)) < 1e-6
@@ -288,7 +288,7 @@ def test_regression_08_the_first_logged_loss_of_dpo_is_ln_2(variant: str, precis
 
 @pytest.mark.long
 @pytest.mark.parametrize(("lora", "precision", "tolerance"), [((), "fp32", 1e-6), (LORA, "bf16", 1e-3)], ids=["full", "LoRA"])
-def test_regression_36_a_cached_reference_is_a_fresh_one(
+def test_a_cached_reference_is_a_fresh_one(
     lora: tuple[str, ...], precision: str, tolerance: float, tiny_llama: Path, tmp_path: Path
 ) -> None:
     words = [f"precision={precision}", "max_steps=3", "lr=1e-4", *lora]
@@ -309,7 +309,7 @@ def other_model(folder: Path) -> Path:
 
 @pytest.mark.few(2)
 @pytest.mark.parametrize("method", tiny.KINDS)
-def test_regression_07_dropout_of_the_model_is_off_in_every_pass(method: str, tmp_path: Path) -> None:
+def test_dropout_of_the_model_is_off_in_every_pass(method: str, tmp_path: Path) -> None:
     """A model whose config asks for dropout trains as if it did not."""
     outputs = []
     for rate in (0.0, 0.5):
@@ -324,7 +324,7 @@ def test_regression_07_dropout_of_the_model_is_off_in_every_pass(method: str, tm
 
 @pytest.mark.few(2)
 @pytest.mark.parametrize("method", tiny.KINDS)
-def test_regression_33_the_weights_just_before_step_1_are_those_of_the_file(
+def test_the_weights_just_before_step_1_are_those_of_the_file(
     method: str, tiny_llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[dict[str, Tensor]] = []
@@ -343,7 +343,7 @@ def test_regression_33_the_weights_just_before_step_1_are_those_of_the_file(
     assert all(torch.equal(seen[0][name], tensor) for name, tensor in file.items())
 
 
-def test_regression_34_options_of_other_tools_and_shadowed_ones_are_refused(tiny_llama: Path, tmp_path: Path) -> None:
+def test_options_of_other_tools_and_shadowed_ones_are_refused(tiny_llama: Path, tmp_path: Path) -> None:
     for word, text in (
         ("max_seq_length=64", "max_length"),
         ("best_mode=max", "no effect"),
@@ -355,7 +355,7 @@ def test_regression_34_options_of_other_tools_and_shadowed_ones_are_refused(tiny
             runs.train(command("sft", tiny_llama, tmp_path / "run", word))
 
 
-def test_regression_34_max_length_is_obeyed(tiny_llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_max_length_is_obeyed(tiny_llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     longest: list[int] = []
     step = Learner.step
 
@@ -368,10 +368,10 @@ def test_regression_34_max_length_is_obeyed(tiny_llama: Path, tmp_path: Path, mo
     assert max(longest) == 96
 
 
-# ---- regression 13 and 6: what a record becomes
+# ---- what a record becomes
 
 
-def test_regression_13_a_prompt_that_fills_the_window_is_dropped_and_counted(
+def test_a_prompt_that_fills_the_window_is_dropped_and_counted(
     tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     data = tmp_path / "pairs.jsonl"
@@ -388,7 +388,7 @@ def test_regression_13_a_prompt_that_fills_the_window_is_dropped_and_counted(
     assert len(trained) == 6 and all(math.isfinite(row["loss"]) for row in trained)
 
 
-def test_regression_06_end_of_turn_carries_loss_though_it_is_the_pad_token(tiny_llama: Path) -> None:
+def test_end_of_turn_carries_loss_though_it_is_the_pad_token(tiny_llama: Path) -> None:
     from preftune.data.records import Example, Message, Response
     from preftune.models.load import load_tokenizer, locate
 

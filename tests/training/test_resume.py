@@ -83,7 +83,7 @@ def chain_of(tiny_llama: Path, tmp_path_factory: pytest.TempPathFactory) -> Call
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", [*(pytest.param(name, marks=pytest.mark.slow) for name in [*CASES][:-1]), [*CASES][-1]])
-def test_regression_30_killed_anywhere_and_resumed_every_byte_is_the_same(case: str, chain_of: Callable[[str], Chain]) -> None:
+def test_killed_anywhere_and_resumed_every_byte_is_the_same(case: str, chain_of: Callable[[str], Chain]) -> None:
     chain = chain_of(case)
     assert len(chain.kills) >= 4
     runs.assert_same(chain.output, chain.whole)
@@ -114,7 +114,7 @@ def test_what_the_cases_promise_to_exercise_happens(chain_of: Callable[[str], Ch
 
 
 @pytest.mark.slow
-def test_regression_30_killed_at_every_step_and_in_the_middle_of_every_step(tiny_llama: Path, tmp_path: Path) -> None:
+def test_killed_at_every_step_and_in_the_middle_of_every_step(tiny_llama: Path, tmp_path: Path) -> None:
     """Every checkpoint is loaded once, those at an epoch's edge too; the second kill of each step falls between its micro-batches."""
     words = ("save_every=1", "eval_every=4", "prompts_per_step=5", "epochs=2")
     log = tmp_path / "log"

@@ -169,7 +169,7 @@ def test_a_model_behind_an_api_answers_each_prompt_once(tmp_path: Path, judged_b
 
 
 def test_a_judge_that_only_sees_the_order_gives_ties(tmp_path: Path, judged_by: Callable[[Chooser], None]) -> None:
-    """methods.md J.3: always first -> all ties, win rate 50%, no consistent verdict."""
+    """Position swap (arXiv 2306.05685): always first -> all ties, win rate 50%, no consistent verdict."""
     files = [answered(tmp_path / f"{name}.jsonl", lambda n, name=name: name * (n + 1)) for name in "ab"]  # type: ignore[misc]
     judged_by(Chooser(position_only=True))
     result = preftune.compare(files, PROMPTS, "http://judge/v1#m", output=tmp_path / "out")

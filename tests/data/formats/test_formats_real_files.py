@@ -49,7 +49,7 @@ def lines_kept(dataset, rows: list[dict]) -> list[tuple]:
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_regression_26_rows_in_are_rows_kept_plus_rows_dropped_by_reason(shared_data: Path, name: str) -> None:
+def test_rows_in_are_rows_kept_plus_rows_dropped_by_reason(shared_data: Path, name: str) -> None:
     form, rows, dropped = FILES[name]
     assert len(raw_rows(shared_data / name)) == rows
     found = read(shared_data / name, on_error="skip")

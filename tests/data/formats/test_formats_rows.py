@@ -221,7 +221,7 @@ def test_alpaca_preference_and_kto_tag(one) -> None:
 # ---------------------------------------------------------------- PaddleNLP
 
 
-def test_regression_42_paddlenlp_multi_turn_decodes_to_the_dialogue(one) -> None:
+def test_paddlenlp_multi_turn_decodes_to_the_dialogue(one) -> None:
     """PaddleNLP's own reader put the last src in again and lost its place in tgt."""
     row = {"src": ["u1", "u2", "u3"], "tgt": ["a1", "a2"], "response": ["good", "bad"], "sort": [1, 0]}
     example = one(row)
@@ -333,7 +333,7 @@ def test_own_reasons(one, change: dict, reason: str) -> None:
 
 
 def test_strict_pairs_of_a_ranking(one) -> None:
-    """Oracles of methods A.1: four different scores give 6 pairs, nine 36; (.9, .6, .6) gives 2."""
+    """K responses give K (K - 1) / 2 pairs, less ties: four different scores give 6 pairs, nine 36; (.9, .6, .6) gives 2."""
     example = lambda scores: one({"query": "q", "responses": [f"r{i}" for i in range(len(scores))], "scores": scores})
     assert len(strict_pairs(example([4, 2, 3, 1]))) == 6 and len(strict_pairs(example(list(range(9))))) == 36
     assert strict_pairs(example([0.6, 0.9, 0.6])) == [(1, 0), (1, 2)]

@@ -124,7 +124,7 @@ def test_labels_come_back(target: str, shared_data: Path, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("target", [name for name in TARGETS if name not in ("kwise", "hh")])
-def test_regression_26_every_turn_survives_every_target(target: str, tmp_path: Path) -> None:
+def test_every_turn_survives_every_target(target: str, tmp_path: Path) -> None:
     """Think blocks, blanks, line separators, braces and quotes in earlier turns are text like any other."""
     turns = (U(" a\n"), A("<think>\nso\n</think>\n\nb  "), U("c\u2028d {{ x }}"), A('"e"\r\n'), U("f <|im_end|>"))
     record = Example(turns, (Response("<think>g</think> h"),))

@@ -109,7 +109,7 @@ def test_sums_and_places_on_the_grid(shapes) -> None:
     assert torch.equal(sums, expected) and torch.equal(places, seen)
 
 
-def test_regression_29_sums_of_fp32_log_probabilities_are_float64() -> None:
+def test_sums_of_fp32_log_probabilities_are_float64() -> None:
     batch = collate([tiny.record(2, (4096, 3))])
     tokens = -torch.rand(4099, generator=torch.Generator().manual_seed(0)) * 20
     exact = [part.sum().item() for part in tokens.double().split([4096, 3])]
@@ -411,7 +411,7 @@ def test_every_epoch_sees_every_record_once(count: int, prompts: int, epochs: in
 
 
 @given(st.integers(1, 23), st.integers(1, 30), st.integers(1, 3), st.integers(0, 99))
-def test_regression_30_the_rest_is_the_same_from_every_cursor(count: int, prompts: int, epochs: int, seed: int) -> None:
+def test_the_rest_is_the_same_from_every_cursor(count: int, prompts: int, epochs: int, seed: int) -> None:
     whole = list(steps(count, prompts, epochs, seed))
     for done, (_, cursor) in enumerate(whole, start=1):
         rest = steps(count, prompts, epochs, seed, start=cursor)

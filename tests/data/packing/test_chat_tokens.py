@@ -55,7 +55,7 @@ def only(tokenizer: ChatTokenizer, example: Example, max_length: int | None = No
 
 @pytest.mark.parametrize("template", [tiny.TEMPLATE, WITH_BOS, "{{ bos_token }}" + WITH_BOS], ids=["no bos text", "bos text", "twice"])
 @pytest.mark.parametrize("auto", [False, True], ids=["tokenizer adds none", "tokenizer adds one"])
-def test_regression_03_at_most_one_bos_at_position_0(template: str, auto: bool) -> None:
+def test_at_most_one_bos_at_position_0(template: str, auto: bool) -> None:
     tokenizer = chat(template=template, bos=auto)
     tokenized_record = only(tokenizer, record("Blue.", "Grey."))
     wanted = auto or template != tiny.TEMPLATE
@@ -69,7 +69,7 @@ def test_regression_03_at_most_one_bos_at_position_0(template: str, auto: bool) 
 
 @pytest.mark.parametrize(("prompt", "ids"), [("<s>ab", [BOS, "a", "b"]), ("ab", ["a", "b"]), ("", [BOS])])
 @pytest.mark.parametrize("auto", [False, True])
-def test_regression_03_plain_prompts(prompt: str, ids: list, auto: bool) -> None:
+def test_plain_prompts(prompt: str, ids: list, auto: bool) -> None:
     tokenizer = chat(bos=auto, template=None)
     wanted = [tokenizer.tokenizer.convert_tokens_to_ids(i) if isinstance(i, str) else i for i in ids]
     if auto and wanted[0] != BOS:
@@ -77,7 +77,7 @@ def test_regression_03_plain_prompts(prompt: str, ids: list, auto: bool) -> None
     assert only(tokenizer, record("c", prompt=prompt)).prompt.tolist() == wanted
 
 
-def test_regression_04_no_special_token_inside_a_response() -> None:
+def test_no_special_token_inside_a_response() -> None:
     tokenizer = chat(bos=True)
     special = set(tokenizer.tokenizer.all_special_ids)
     tokenized_record = only(tokenizer, record("First.\nSecond: the thing.", "  spaced  "))
@@ -88,7 +88,7 @@ def test_regression_04_no_special_token_inside_a_response() -> None:
 # ---------------------------------------------------------------- EOS
 
 
-def test_regression_05_one_eos_on_a_finished_response_and_none_on_a_cut_one() -> None:
+def test_one_eos_on_a_finished_response_and_none_on_a_cut_one() -> None:
     tokenizer = chat()
     finished = only(tokenizer, record("Blue.", "")).responses
     assert [r.tolist().count(END) for r in finished] == [1, 1] and finished[1].tolist() == [END]
@@ -96,7 +96,7 @@ def test_regression_05_one_eos_on_a_finished_response_and_none_on_a_cut_one() ->
     assert END not in cut.responses[0] and cut.finished == (False,)
 
 
-def test_regression_05_truncation_takes_the_eos_and_says_so() -> None:
+def test_truncation_takes_the_eos_and_says_so() -> None:
     tokenizer = chat()
     whole = only(tokenizer, record("Blue as can be.", "No."))
     longest = len(whole.prompt) + len(whole.responses[0])
@@ -109,18 +109,18 @@ def test_regression_05_truncation_takes_the_eos_and_says_so() -> None:
 
 
 @pytest.mark.parametrize("text", ["Blue.<|end|>", "Blue.<|end|>\n", "Blue.<|end|><|end|>"])
-def test_regression_05_a_response_that_brings_its_own_eos_gets_no_second(text: str) -> None:
+def test_a_response_that_brings_its_own_eos_gets_no_second(text: str) -> None:
     tokenizer = chat()
     assert only(tokenizer, record(text)).responses[0].tolist() == only(tokenizer, record("Blue.")).responses[0].tolist()
 
 
-def test_regression_05_text_after_an_eos_is_dropped_and_counted() -> None:
+def test_text_after_an_eos_is_dropped_and_counted() -> None:
     result = chat().tokenize([record("Blue.<|end|><|user|>And now?", where="f:7")], None)
     assert result.dropped_by_reason() == {"text_after_turn_end": 1} and result.places("text_after_turn_end") == ["f:7"]
 
 
 @pytest.mark.parametrize("reduction", [by_token, by_response, by_prompt])
-def test_regression_06_eos_carries_loss_when_pad_is_eos(reduction) -> None:
+def test_eos_carries_loss_when_pad_is_eos(reduction) -> None:
     tokenized = {pad: only(chat(pad=pad), record("Blue.", "Grey, and wet.")) for pad in ("<|end|>", "<unk>")}
     batches = {pad: collate([tokenized_record], reduction=reduction) for pad, tokenized_record in tokenized.items()}
     for batch in batches.values():
@@ -148,7 +148,7 @@ def test_turn_end_is_the_templates_own_else_eos() -> None:
 # ---------------------------------------------------------------- the window
 
 
-def test_regression_13_a_prompt_that_fills_the_window_is_dropped_and_counted() -> None:
+def test_a_prompt_that_fills_the_window_is_dropped_and_counted() -> None:
     tokenizer = chat()
     size = len(tokenizer.encode_prompt(TALK))
     for room, kept in ((size - 3, 0), (size, 0), (size + 1, 1)):
@@ -164,7 +164,7 @@ def test_regression_13_a_prompt_that_fills_the_window_is_dropped_and_counted() -
             ]
 
 
-def test_regression_25_a_response_without_tokens_is_dropped_with_its_place() -> None:
+def test_a_response_without_tokens_is_dropped_with_its_place() -> None:
     examples = [record("", where="pairs.jsonl:1", finished=False), record("a", "", where="pairs.jsonl:2", finished=False), record("a")]
     result = chat().tokenize(examples, None)
     assert len(result.tokenized) == 1 and result.dropped_by_reason() == {"no_response_tokens": 2}
@@ -175,7 +175,7 @@ def test_regression_25_a_response_without_tokens_is_dropped_with_its_place() -> 
 # ---------------------------------------------------------------- the boundary
 
 
-def test_regression_24_a_token_across_the_boundary_leaves_the_prompt_as_at_inference(caplog) -> None:
+def test_a_token_across_the_boundary_leaves_the_prompt_as_at_inference(caplog) -> None:
     tokenizer = chat(template=None)
     joined = tokenizer.tokenizer("Q: the").input_ids
     assert joined[: len(tokenizer.encode_prompt("Q:"))] != tokenizer.encode_prompt("Q:")  # ': ' is one token
@@ -193,7 +193,7 @@ TEXT = st.text(st.sampled_from("the in: an.\n\u00e9\u2028 "), max_size=12)
 
 
 @given(TEXT, st.lists(TEXT, min_size=1, max_size=3), st.booleans())
-def test_regression_24_prompt_and_response_decode_back(prompt: str, texts: list[str], bos: bool) -> None:
+def test_prompt_and_response_decode_back(prompt: str, texts: list[str], bos: bool) -> None:
     tokenizer = CHATS[bos]
     tokenized_record = only(tokenizer, record(*texts, prompt=prompt))
     assert tokenized_record.prompt.tolist() == tokenizer.encode_prompt(prompt)
@@ -206,7 +206,7 @@ CHATS = [chat(template=None, bos=False), chat(template=None, bos=True)]
 
 @pytest.mark.parametrize("turns", [1, 2, 3])
 @pytest.mark.parametrize("sort", [[1, 0], [0, 1]])
-def test_regression_42_tokens_of_a_paddlenlp_row_decode_to_its_dialogue(tmp_path: Path, turns: int, sort: list[int]) -> None:
+def test_tokens_of_a_paddlenlp_row_decode_to_its_dialogue(tmp_path: Path, turns: int, sort: list[int]) -> None:
     """PaddleNLP's reader is off by one in its history, so that the last user turn stands there twice; each turn stands once here."""
     asked, told = [f"Question {n}?" for n in range(turns)], [f"Answer {n}." for n in range(turns)]
     row = {"src": asked, "tgt": told[:-1], "response": ["This.", "That."], "sort": sort}
@@ -233,7 +233,7 @@ def test_regression_42_tokens_of_a_paddlenlp_row_decode_to_its_dialogue(tmp_path
 
 
 @pytest.mark.parametrize("text", ["<think>a + b</think>  The sum. ", "\n\n plain \n", "<think></think>", "trailing spaces   "])
-def test_regression_26_a_response_survives_verbatim(text: str) -> None:
+def test_a_response_survives_verbatim(text: str) -> None:
     tokenizer = chat(template=THINKING)
     assert text not in tokenizer.tokenizer.apply_chat_template([{"role": "assistant", "content": text}], tokenize=False)
     tokenized_record = only(tokenizer, record(text))
@@ -243,7 +243,7 @@ def test_regression_26_a_response_survives_verbatim(text: str) -> None:
 
 
 @given(st.lists(st.tuples(TEXT, st.lists(TEXT, min_size=1, max_size=3), st.booleans()), max_size=6), st.integers(1, 40))
-def test_regression_26_rows_in_are_rows_kept_and_dropped(rows, max_length: int) -> None:
+def test_rows_in_are_rows_kept_and_dropped(rows, max_length: int) -> None:
     examples = [record(*texts, prompt=prompt, finished=finished, where=f"f:{i}") for i, (prompt, texts, finished) in enumerate(rows)]
     result = CHATS[0].tokenize(examples, max_length)
     assert len(result.tokenized) + len(result.dropped) == len(examples) and result.dropped_by_reason().keys() <= REASONS.keys()

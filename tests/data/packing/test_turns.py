@@ -131,7 +131,7 @@ def test_of_several_responses_each_follows_its_prompt_and_history_is_learned_onc
 THOUGHTS = talk("1+1?", "<think>one more</think>2", "2+1?", "<think>again</think>3", "sure?", "Yes.")
 
 
-def test_regression_26_a_template_that_drops_thoughts_gets_a_row_for_each_turn_it_rewrites() -> None:
+def test_a_template_that_drops_thoughts_gets_a_row_for_each_turn_it_rewrites() -> None:
     tokenizer = chat(THINKING)
     tokenized = rows(tokenizer, THOUGHTS)
     assert [len(assistant_turns(t)) for t in tokenized] == [1, 1, 1]
@@ -154,7 +154,7 @@ TEMPLATES = {"plain": chat(), "thinking": chat(THINKING), "none": chat(None), "b
 
 @pytest.mark.parametrize("name", TEMPLATES)
 @given(st.lists(TEXT, min_size=2, max_size=8), st.sampled_from(["ua", "uaa", "uat"]), st.none() | st.integers(8, 90))
-def test_regression_03_05_24_26_each_turn_has_its_own_prompt_text_and_one_end(name, texts, roles, max_length) -> None:
+def test_each_turn_has_its_own_prompt_text_and_one_end(name, texts, roles, max_length) -> None:
     """Brute force: of each turn the prompt as at inference, the text, the end token; cut at the window, and every turn exactly once."""
     tokenizer = TEMPLATES[name]
     example = talk(*texts, roles=roles)
@@ -180,7 +180,7 @@ def test_regression_03_05_24_26_each_turn_has_its_own_prompt_text_and_one_end(na
     assert found == expected
 
 
-def test_regression_25_only_what_carries_loss_keeps_a_record() -> None:
+def test_only_what_carries_loss_keeps_a_record() -> None:
     """The window ends before the last turn, inside the second, and before the first."""
     tokenizer = chat()
     first, second, third = (len(tokenizer.encode_prompt(TALK.prompt[:k])) for k in (2, 4, 6))
@@ -200,7 +200,7 @@ def test_a_fault_in_any_turn_drops_the_record_by_name() -> None:
     assert result.places("text_after_turn_end") == ["talk.jsonl:3"]
 
 
-def test_regression_26_rows_are_records_kept_and_dropped_however_many_trees_they_give() -> None:
+def test_rows_are_records_kept_and_dropped_however_many_trees_they_give() -> None:
     method = find("sft")
     examples = [THOUGHTS, talk("a" * 100, "b"), TALK]
     side = Dataset(tuple(examples), "test", (Dropped("a:1", "bad_score"), Dropped("a:2", "bad_score")))
@@ -244,7 +244,7 @@ def test_one_row_gives_the_loss_and_gradient_of_a_row_for_each_turn() -> None:
     assert_same(loss_and_gradient(joined), loss_and_gradient(turns))
 
 
-def test_regression_22_a_records_loss_is_the_same_whatever_is_packed_beside_it() -> None:
+def test_a_records_loss_is_the_same_whatever_is_packed_beside_it() -> None:
     tokenizer = chat()
     others = [talk("why?", "x" * 30, "so?", "y" * 9), talk("no", "z"), tiny.record(9, (4, 7))]
     tokenized = [*rows(tokenizer, TALK), *(t for o in others for t in (rows(tokenizer, o) if isinstance(o, Example) else [o]))]
@@ -321,7 +321,7 @@ def plant(setup, change):
     return record, dataclasses.replace(setup, train=dataclasses.replace(setup.train, tokenized=tokenized))
 
 
-def test_regression_26_check_fails_on_a_turn_that_is_changed_lost_or_without_its_end(setup) -> None:
+def test_check_fails_on_a_turn_that_is_changed_lost_or_without_its_end(setup) -> None:
     def changed(ids_and_carries):
         def change(record: TokenizedRecord) -> list[TokenizedRecord]:
             ids, carries = record.responses[0].copy(), record.loss_mask[0].copy()

@@ -27,7 +27,7 @@ from tests import tiny
 
 
 def test_worked_numbers() -> None:
-    """methods.md, K: 60 / 78 / 92 recovers .5625; as good as the supervisor is 0, as the ceiling 1; without a gap there is no share."""
+    """Performance gap recovered (arXiv 2312.09390): (78 - 60) / (92 - 60) = .5625; as good as the supervisor is 0, as the ceiling 1; without a gap there is no share."""
     assert recovered(0.60, 0.78, 0.92) == pytest.approx(0.5625)
     assert recovered(0.6, 0.6, 0.9) == 0 and recovered(0.6, 0.9, 0.9) == pytest.approx(1)
     assert math.isnan(recovered(0.9, 0.95, 0.91))

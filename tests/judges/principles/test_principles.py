@@ -57,7 +57,7 @@ def prompts(count: int) -> list[Example]:
 
 
 def test_each_round_criticises_and_revises_the_latest_response(tmp_path: Path) -> None:
-    """methods.md, J.1: 1 + 2 x rounds calls, and an exact transcript."""
+    """Constitutional AI (arXiv 2212.08073): one answer, then a critique and a revision per round, so 1 + 2 x rounds calls, and an exact transcript."""
     chat = Echo()
     with Journal(tmp_path / "j", {}) as journal:
         (record,) = revise(prompts(1), chat, PRINCIPLES, 2, journal) or []
@@ -82,7 +82,7 @@ def test_a_stopped_revision_goes_on_without_asking_twice(tmp_path: Path) -> None
 
 
 def test_both_orders_cancel_the_preference_for_a_position(tmp_path: Path) -> None:
-    """methods.md, J.2: a judge that looks at the position alone gives 0.5, and clamp(.97) = .6."""
+    """Averaged over both orders, a judge that looks at the position alone gives 0.5, and clamp(.97) = .6."""
     equal = Example("Q", (Response("x"), Response("y")), id="1")
     better = Example("Q", (Response("x"), Response("y!!!!!")), id="2")
     with Journal(tmp_path / "j", {}) as journal:

@@ -37,7 +37,7 @@ def first(place: Path, output: Path, name: str, *more: str) -> dict[str, float]:
 @pytest.mark.long
 @pytest.mark.parametrize(("lora", "precision"), [((), "fp32"), (LORA, "bf16")], ids=["full, fp32", "lora, bf16"])
 @pytest.mark.parametrize("name", METHODS)
-def test_regression_07_the_first_ratio_is_1_and_the_first_kl_is_0(
+def test_the_first_ratio_is_1_and_the_first_kl_is_0(
     name: str, lora: tuple[str, ...], precision: str, with_dropout: Path, tmp_path: Path
 ) -> None:
     row = first(with_dropout, tmp_path / "run", name, *lora, f"precision={precision}")
@@ -61,7 +61,7 @@ def test_regression_07_the_first_ratio_is_1_and_the_first_kl_is_0(
         ("ppo", 1.5, ("rollout.min_p=0.1",)),
     ],
 )
-def test_regression_14_the_first_ratio_is_1_at_any_temperature_and_in_any_nucleus(
+def test_the_first_ratio_is_1_at_any_temperature_and_in_any_nucleus(
     name: str, temperature: float, cut: tuple[str, ...], place: Path, tmp_path: Path
 ) -> None:
     row = first(place, tmp_path / "run", name, f"rollout.temperature={temperature}", *cut)
@@ -74,7 +74,7 @@ def test_regression_14_the_first_ratio_is_1_at_any_temperature_and_in_any_nucleu
         assert row["sampler_gap"] < 2e-6
 
 
-def test_regression_14_a_wrong_temperature_would_be_seen(place: Path, tmp_path: Path) -> None:
+def test_a_wrong_temperature_would_be_seen(place: Path, tmp_path: Path) -> None:
     """The sampler's log-probabilities are those of the run's temperature and no other."""
     with small.opened(place, tmp_path / "run", "ppo", "rollout.temperature=0.5", "rollout.prompts=4") as run:
         run.learner.temperature = 1.0

@@ -155,7 +155,7 @@ def test_an_endpoint_that_hangs_is_one_line_and_goes_on_once_it_answers(
 
 
 @pytest.mark.parametrize("method", ["grpo", "rloo", "reinforce++_baseline", "remax"])
-def test_regression_10_equal_scores_teach_nothing(method: str, place: Path, tmp_path: Path) -> None:
+def test_equal_scores_teach_nothing(method: str, place: Path, tmp_path: Path) -> None:
     """Advantages are exactly 0, and so is the gradient; 0.1 has no exact mean in binary."""
     rule = tmp_path / "rule.py"
     rule.write_text("def rule(example, response):\n    return 0.1\n")

@@ -67,7 +67,7 @@ def whole(place: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Pa
 
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "places"), [*((name, places[:2]) for name, places in PLACES.items()), *SLOW])
-def test_regression_30_killed_in_every_phase_every_byte_is_the_same(
+def test_killed_in_every_phase_every_byte_is_the_same(
     name: str, places: tuple[str, ...], place: Path, whole: dict[str, Path], tmp_path: Path
 ) -> None:
     words, log = small.words(place, tmp_path / "run", name, *CASES[name], *EVALUATED), tmp_path / "log"
@@ -93,7 +93,7 @@ def test_what_the_cases_promise_to_exercise_happens(whole: dict[str, Path]) -> N
 
 
 @pytest.mark.slow
-def test_regression_30_killed_after_every_step_the_order_of_prompts_is_the_same(place: Path, tmp_path: Path) -> None:
+def test_killed_after_every_step_the_order_of_prompts_is_the_same(place: Path, tmp_path: Path) -> None:
     """Every checkpoint is loaded once, epoch edges and rollouts of an odd size among them; no prompt is skipped or doubled."""
     more = ("rollout.prompts=3", "rollout.n=2", "epochs=2", "eval_fraction=0.2", "keep_checkpoints=99")
     words, log = small.words(place, tmp_path / "run", "grpo", *more), tmp_path / "log"

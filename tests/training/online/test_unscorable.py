@@ -258,7 +258,7 @@ NONE = "return None if len(response.text) % 3 == 0 else len(response.text) / 9"
         ("grpo", ("rollout.kept:kill", "rollout.scored:kill:2")),
     ],
 )
-def test_regression_30_killed_with_nulls_under_way_every_byte_is_the_same(
+def test_killed_with_nulls_under_way_every_byte_is_the_same(
     name: str, places: tuple[str, ...], place: Path, tmp_path: Path
 ) -> None:
     more = ("rollout.prompts=3", "method.redraw=1") if name == "grpo" else ("rollout.prompts=4", "rollout.n=2", "method.normalise=running")

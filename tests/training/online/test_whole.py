@@ -82,7 +82,7 @@ def other(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.few(1)
 @pytest.mark.parametrize(("weigh", "cut"), [("token", "subtract"), ("response", "mask"), ("budget", "mask")])
-def test_regression_02_no_cut_of_a_step_changes_the_gradient(weigh: str, cut: str, place: Path, other: Path, tmp_path: Path) -> None:
+def test_no_cut_of_a_step_changes_the_gradient(weigh: str, cut: str, place: Path, other: Path, tmp_path: Path) -> None:
     """Ragged lengths, cut responses, several steps a rollout; and the normaliser is the formula's, by loops."""
     more = ("rollout.prompts=5", f"method.loss_average={weigh}", f"method.missing_eos={cut}", "method.kl=0.2", f"reference={other}")
     with small.opened(place, tmp_path / "run", "grpo", *more, "prompts_per_step=3", "rollout.n=4") as run:
@@ -129,7 +129,7 @@ def _grpo_by_loops(run: OnlineSteps, tokenized: list[TokenizedRecord], weigh: st
 
 
 @pytest.mark.parametrize(("method", "cut"), [("ppo", "mask"), ("reinforce++", "subtract"), ("reinforce++_baseline", "mask")])
-def test_regression_09_whitening_counts_the_tokens_that_are_learned_and_no_other(
+def test_whitening_counts_the_tokens_that_are_learned_and_no_other(
     method: str, cut: str, place: Path, tmp_path: Path
 ) -> None:
     more = ("rollout.prompts=6", "rollout.n=3", f"method.missing_eos={cut}")
@@ -230,7 +230,7 @@ PULLS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", [pytest.param(name, marks=() if name in ("ppo", "grpo, k3") else pytest.mark.slow) for name in PULLS])
-def test_regression_11_the_penalty_alone_moves_the_policy_to_the_reference(name: str, place: Path, other: Path, tmp_path: Path) -> None:
+def test_the_penalty_alone_moves_the_policy_to_the_reference(name: str, place: Path, other: Path, tmp_path: Path) -> None:
     """In the reward and in the loss; every response scores the same, so nothing else moves it."""
     rule = tmp_path / "rule.py"
     rule.write_text("def rule(example, response):\n    return 0.0\n")
@@ -243,7 +243,7 @@ def test_regression_11_the_penalty_alone_moves_the_policy_to_the_reference(name:
     assert np.mean(far[-3:]) < 0.8 * far[0], far
 
 
-def test_regression_11_the_penalty_s_gradient_is_that_of_finite_differences(place: Path, other: Path, tmp_path: Path) -> None:
+def test_the_penalty_s_gradient_is_that_of_finite_differences(place: Path, other: Path, tmp_path: Path) -> None:
     """k2 in the loss: one step down its gradient brings the policy nearer, over the whole vocabulary at every state."""
     rule = tmp_path / "rule.py"
     rule.write_text("def rule(example, response):\n    return 0.0\n")
@@ -265,7 +265,7 @@ def test_regression_11_the_penalty_s_gradient_is_that_of_finite_differences(plac
         assert (above - below) / 2e-2 == pytest.approx(float(grad.norm()), rel=0.02)
 
 
-def test_regression_12_the_kl_that_is_logged_is_the_one_that_is_used(place: Path, other: Path, tmp_path: Path) -> None:
+def test_the_kl_that_is_logged_is_the_one_that_is_used(place: Path, other: Path, tmp_path: Path) -> None:
     """In the reward: what is missing of a response's score is the coefficient times its logged KL. In the loss: the same, of the loss."""
     more = ("rollout.prompts=4", "rollout.n=2", "method.kl=0.7", f"reference={other}", "method.missing_eos=keep")
     with small.opened(place, tmp_path / "run", "reinforce", *more) as run:
@@ -291,7 +291,7 @@ def _without_advantage(record: TokenizedRecord) -> TokenizedRecord:
 
 
 @pytest.mark.parametrize(("method", "lora"), [("ppo", ()), ("grpo", LORA)])
-def test_regression_16_after_a_large_step_sampler_and_trainer_agree(
+def test_after_a_large_step_sampler_and_trainer_agree(
     method: str, lora: tuple[str, ...], place: Path, tmp_path: Path
 ) -> None:
     more = ("max_steps=3", "lr=0.05", "rollout.top_p=1.0", "eval_fraction=0", "method.old_logprobs=recomputed", *lora)
@@ -302,7 +302,7 @@ def test_regression_16_after_a_large_step_sampler_and_trainer_agree(
 
 
 @pytest.mark.parametrize("mode", ["keep", "subtract"])
-def test_regression_20_the_reward_stands_on_the_last_token_and_0_is_a_reward(mode: str, place: Path, tmp_path: Path) -> None:
+def test_the_reward_stands_on_the_last_token_and_0_is_a_reward(mode: str, place: Path, tmp_path: Path) -> None:
     """Half the weight a token further away from the last: the place shows in every advantage, of responses that ended and were cut."""
     rule = tmp_path / "rule.py"
     rule.write_text("def rule(example, response):\n    return float(len(response.text) % 3)\n")
@@ -322,7 +322,7 @@ def test_regression_20_the_reward_stands_on_the_last_token_and_0_is_a_reward(mod
 
 
 @pytest.mark.parametrize("method", ["grpo", "rloo"])
-def test_regression_20_a_score_of_0_counts_in_its_group(method: str, place: Path, tmp_path: Path) -> None:
+def test_a_score_of_0_counts_in_its_group(method: str, place: Path, tmp_path: Path) -> None:
     rule = tmp_path / "rule.py"
     rule.write_text("def rule(example, response):\n    return float(len(response.text) % 2)\n")
     off = ("method.kl=0",) if method == "rloo" else ()
@@ -342,7 +342,7 @@ def test_regression_20_a_score_of_0_counts_in_its_group(method: str, place: Path
 
 
 @pytest.mark.parametrize(("seed", "more"), [(0, ()), (1, ("method.redraw=2",))], ids=["plain", "redrawn"])
-def test_regression_27_a_group_is_one_prompt_s_whatever_the_shuffle(seed: int, more: tuple[str, ...], place: Path, tmp_path: Path) -> None:
+def test_a_group_is_one_prompt_s_whatever_the_shuffle(seed: int, more: tuple[str, ...], place: Path, tmp_path: Path) -> None:
     """The score tells of prompt and response; it is computed again here from each record's own tokens."""
     rule = tmp_path / "rule.py"
     rule.write_text(

@@ -166,14 +166,14 @@ def test_a_signal_stops_it_cleanly_and_it_goes_on(place: Path, whole: Path, tmp_
 
 
 def test_one_response_of_one_prompt_is_training_on_own_samples(place: Path, tmp_path: Path) -> None:
-    """K = 1: RAFT's selection keeps everything (methods.md, G.2)."""
+    """K = 1: RAFT's selection keeps everything (arXiv 2304.06767)."""
     output = tmp_path / "run"
     assert runs.train(words(place, output, "raft", "rollout.n=1", "rounds=1")) == 0
     assert texts(output / "rounds/1/scored.jsonl") == texts(output / "rounds/1/selected.jsonl")
 
 
 def test_the_pool_of_all_rounds_never_loses_its_best_response(place: Path, tmp_path: Path) -> None:
-    """Llama 2's iterations: the best reward of each prompt never falls from round to round (methods.md, G.3)."""
+    """Llama 2's iterations: the best reward of each prompt never falls from round to round (arXiv 2307.09288)."""
     output = tmp_path / "run"
     assert runs.train(words(place, output, "bon", "rounds=3", "rollout.temperature=[1.0,0.8,1.2]")) == 0
     best = [np.array([kept[0][1] for kept in texts(output / f"rounds/{n}/selected.jsonl")]) for n in (1, 2, 3)]
@@ -279,7 +279,7 @@ def test_check_and_config_know_them(place: Path, tmp_path: Path, capfd: pytest.C
 
 
 def test_the_curve_of_best_of_n_is_the_mean_over_all_subsets() -> None:
-    """methods.md, G.1: values 1..4, n = 2 gives 10/3; KL bounds 0, .193147, .636294."""
+    """Best of 2 of the values 1..4: (2 + 2 * 3 + 3 * 4) / 6 = 10/3. The KL bound ln n - (n - 1) / n gives 0, .193147, .636294."""
     curve = best_of_n_curve([[1, 2, 3, 4], [4, 3, 2, 1]])
     assert [one["n"] for one in curve] == [1, 2, 4]
     assert [one["score"] for one in curve] == pytest.approx([2.5, 10 / 3, 4])
@@ -309,7 +309,7 @@ def written_by(model: Path, samples: Path, seed: int) -> bool:
     return texts == {(i, k): r.text for i, e in enumerate(examples) for k, r in enumerate(e.responses)}
 
 
-def test_regression_16_every_round_is_written_by_the_model_of_the_round_before(place: Path, tmp_path: Path) -> None:
+def test_every_round_is_written_by_the_model_of_the_round_before(place: Path, tmp_path: Path) -> None:
     """Round 2 draws from the model after round 1, not from the start."""
     output = tmp_path / "run"
     assert runs.train(words(place, output, "raft", "keep_models=true")) == 0
