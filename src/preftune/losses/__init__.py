@@ -23,9 +23,19 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
-    "advantages", "diffusion", "dpo", "kl", "metrics", "pairwise", "policy_gradient", "process", "ranking", "single",
-    "token_rewards", "weak",
-]  # fmt: skip
+    "advantages",
+    "diffusion",
+    "dpo",
+    "kl",
+    "metrics",
+    "pairwise",
+    "policy_gradient",
+    "process",
+    "ranking",
+    "single",
+    "token_rewards",
+    "weak",
+]
 
 
 def __getattr__(name: str) -> Any:

@@ -53,7 +53,9 @@ def k_step(rewards: Tensor, values: Tensor, mask: Tensor, k: int, gamma: float =
     """
     if k < 1:
         raise ValueError(f"k is a number of steps, 1 or more, not {k}")
-    front = mask.bool().logical_not().to(torch.uint8).argsort(dim=1, stable=True)  # valid tokens to the left, in their order
+    front = (
+        mask.bool().logical_not().to(torch.uint8).argsort(dim=1, stable=True)
+    )  # valid tokens to the left, in their order
     left = lambda x: _kept(x, mask).gather(1, front)
     rewards, values = left(rewards), left(values)
     steps = min(k, values.shape[1])

@@ -33,7 +33,9 @@ def prediction_error(predicted: Tensor, wanted: Tensor) -> Tensor:
     return (predicted.float() - wanted.float()).square().flatten(1).mean(1)
 
 
-def dpo_margin(chosen: Tensor, rejected: Tensor, reference_chosen: Tensor, reference_rejected: Tensor, beta: float) -> Tensor:
+def dpo_margin(
+    chosen: Tensor, rejected: Tensor, reference_chosen: Tensor, reference_rejected: Tensor, beta: float
+) -> Tensor:
     """−β/2 ((e_w − e_w^ref) − (e_l − e_l^ref)), elementwise: above 0 the model prefers the chosen image more than the reference does.
 
     e are values of `prediction_error`, all four for the same noise and the same noise level.

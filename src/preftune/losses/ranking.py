@@ -66,7 +66,9 @@ def rrhf(ranked: Ranked, strength: float = 1.0, exponent: float = 1.0, summed: b
     >>> round(rrhf(three)[0].item(), 6)
     0.6
     """
-    values = ranked.logp / ranked.length.clamp(min=1).double() ** exponent  # in single precision a power depends on its place in the row
+    values = (
+        ranked.logp / ranked.length.clamp(min=1).double() ** exponent
+    )  # in single precision a power depends on its place in the row
     ranking = (F.relu(-difference(values)) * ranked.order).sum((1, 2))
     return ranked.result(strength * ranking + (ranked.summed_nll if summed else ranked.nll), values)
 
@@ -159,7 +161,9 @@ def plackett_luce(values: Tensor, order: Tensor) -> Tensor:
     return ((total - values) * order.any(2)).sum(1)
 
 
-def reward_listwise(rewards: Tensor, order: Tensor, weight: Tensor, mean_over_stages: bool = False) -> tuple[Tensor, Metrics]:
+def reward_listwise(
+    rewards: Tensor, order: Tensor, weight: Tensor, mean_over_stages: bool = False
+) -> tuple[Tensor, Metrics]:
     """Loss of a listwise reward model: `plackett_luce` of each prompt's ranking.
 
     `rewards` [G, N], `order` [G, N, N] True where i ranks above j, `weight` [G] summing to 1 over the step. The loss is a sum over stages

@@ -20,7 +20,19 @@ from preftune.methods.policy_gradient import PolicyGradient
 from preftune.methods.record_loss import Outputs, RecordLoss
 from preftune.runs.own_code import load
 
-__all__ = ["DPO", "METHODS", "SFT", "Method", "Options", "Outputs", "PolicyGradient", "RecordLoss", "add", "add_installed", "find"]
+__all__ = [
+    "DPO",
+    "METHODS",
+    "SFT",
+    "Method",
+    "Options",
+    "Outputs",
+    "PolicyGradient",
+    "RecordLoss",
+    "add",
+    "add_installed",
+    "find",
+]
 
 _FILES = (supervised, reward, process, preference, unpaired, ranking, rounds, online, distillation)
 _ELSEWHERE = ("preftune.experiments.images.methods", "preftune.experiments.weak.methods")
@@ -88,7 +100,11 @@ def configured(name: str, setting: Callable[[str], Any]) -> Method:
         if isinstance(word, str) and is_code(word):
             from preftune.methods import own_functions, own_loss
 
-            place = {"loss": own_loss.with_loss, "advantages": own_functions.with_advantages, "logits": own_functions.with_logits}[key]
+            place = {
+                "loss": own_loss.with_loss,
+                "advantages": own_functions.with_advantages,
+                "logits": own_functions.with_logits,
+            }[key]
             method = place(method, word)
     return method
 

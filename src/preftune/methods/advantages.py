@@ -86,7 +86,9 @@ def with_critic(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tens
     if settings.whiten_rewards:
         rewards = losses.advantages.whiten(rewards, rollout.loss_mask, shift_mean=False)
     if settings.k_step is not None:
-        advantages, returns = losses.advantages.k_step(rewards, rollout.values, rollout.mask, settings.k_step, settings.gamma)
+        advantages, returns = losses.advantages.k_step(
+            rewards, rollout.values, rollout.mask, settings.k_step, settings.gamma
+        )
     else:
         advantages, returns = losses.advantages.gae(rewards, rollout.values, rollout.mask, settings.gamma, settings.lam)
     return _whitened(advantages, rollout, settings), returns
@@ -94,7 +96,9 @@ def with_critic(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tens
 
 def to_go(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """REINFORCE: the sum of all rewards from the token on."""
-    return _whitened(losses.advantages.reward_to_go(token_rewards(rollout, kl), rollout.mask, settings.gamma), rollout, settings), None
+    return _whitened(
+        losses.advantages.reward_to_go(token_rewards(rollout, kl), rollout.mask, settings.gamma), rollout, settings
+    ), None
 
 
 def group_baseline(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:

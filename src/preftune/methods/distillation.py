@@ -51,7 +51,8 @@ class TeacherConfig(Section):
         "column; better_answer = the best response of the same rollout; system = the records' system turns.",
     )
     system: Text | None = Field(
-        None, description="A guideline that only the teacher reads, as its system turn: a text, or a .txt or .md file. The model learns it."
+        None,
+        description="A guideline that only the teacher reads, as its system turn: a text, or a .txt or .md file. The model learns it.",
     )
     note: Text | None = Field(
         None,
@@ -59,7 +60,8 @@ class TeacherConfig(Section):
         "null = an English sentence for each.",
     )
     remote: bool = Field(
-        False, description="Allow the address of another machine. Prompts and responses then cross the network without encryption."
+        False,
+        description="Allow the address of another machine. Prompts and responses then cross the network without encryption.",
     )
 
     @property
@@ -85,8 +87,14 @@ class TeacherConfig(Section):
     def _check(self) -> TeacherConfig:
         refuse(self.model and self.models, "models", "`model` and `models` exclude each other")
         refuse(self.changed("column") and not self.models, "column", "`column` has no effect without `models`")
-        refuse(self.system and SYSTEM in self.sees, "system", "`system` and `sees: system` exclude each other: there is one system turn")
-        refuse(self.note and not self.notes, "note", "`note` has no effect: the teacher `sees` nothing that it could tell")
+        refuse(
+            self.system and SYSTEM in self.sees,
+            "system",
+            "`system` and `sees: system` exclude each other: there is one system turn",
+        )
+        refuse(
+            self.note and not self.notes, "note", "`note` has no effect: the teacher `sees` nothing that it could tell"
+        )
         missing = [name for name in self.notes if self.note and f"{{{name}}}" not in self.note]
         refuse(missing, "note", t("`note` must contain {missing}", ", ".join(f"{{{name}}}" for name in missing)))
         for address in self.addresses:
@@ -109,7 +117,9 @@ class DistillationSettings(GroupSettings):
         "together; or the sampled token alone, as a reward (policy gradient)",
     )
     top_k: Positive = Field(20, description="with `compare: top`: how many tokens")
-    reward: float = Field(1.0, gt=0, description="with a `judge`: weight of its reward, as in GRPO, beside the teacher's word")
+    reward: float = Field(
+        1.0, gt=0, description="with a `judge`: weight of its reward, as in GRPO, beside the teacher's word"
+    )
     responses: Literal["sampled", "given"] = Field(
         "sampled", description="whose tokens are compared: the student's own, or those of the records' best responses"
     )
@@ -142,12 +152,16 @@ class DistillationConfig(OnlineConfig):
 
     title: ClassVar[str] = "Distillation"
     unused: ClassVar[frozenset[str]] = OnlineConfig.unused | {"advantages"}
-    data: DataConfig = Field(description="Prompts, with the columns that the teacher sees; with `method.responses: given` also responses.")
+    data: DataConfig = Field(
+        description="Prompts, with the columns that the teacher sees; with `method.responses: given` also responses."
+    )
     judge: JudgeConfig = Field(
         JudgeConfig.model_validate({"use": NO_JUDGE}),
         description="What scores responses beside the teacher: a reward model, a rule, an endpoint, or several parts; none = nothing.",
     )
-    teacher: TeacherConfig = Field(TeacherConfig.model_validate({}), description="The teacher: a model, and what it may see.")
+    teacher: TeacherConfig = Field(
+        TeacherConfig.model_validate({}), description="The teacher: a model, and what it may see."
+    )
 
     @property
     def judged(self) -> bool:
@@ -171,7 +185,11 @@ class DistillationConfig(OnlineConfig):
 
     def reads(self, column: str) -> bool:
         """The teacher reads some."""
-        return column in self.teacher.notes or (bool(self.teacher.models) and column == self.teacher.column) or super().every_row
+        return (
+            column in self.teacher.notes
+            or (bool(self.teacher.models) and column == self.teacher.column)
+            or super().every_row
+        )
 
     @property
     def reads_responses(self) -> bool:
@@ -187,15 +205,37 @@ class DistillationConfig(OnlineConfig):
         why = "a server tells log-probabilities at temperature 1 only: set `rollout.temperature: 1`"
         refuse(teacher.addresses and rollout.temperature != 1, "rollout.temperature", why)
         refuse(
-            method.hint_limit is not None and not sees, "method.hint_limit", "`hint_limit` has no effect: the teacher `sees` nothing more"
+            method.hint_limit is not None and not sees,
+            "method.hint_limit",
+            "`hint_limit` has no effect: the teacher `sees` nothing more",
         )
         for name in ("reward", "scale", "redraw", "reward_clip", "overlong", "normalise"):
-            refuse(not self.judged and method.changed(name), f"method.{name}", t("`{name}` has no effect without a `judge`", name))
-        refuse(BETTER in teacher.sees and not self.judged, "teacher.sees", t("`{better}` is what a `judge` finds best: set one", BETTER))
+            refuse(
+                not self.judged and method.changed(name),
+                f"method.{name}",
+                t("`{name}` has no effect without a `judge`", name),
+            )
+        refuse(
+            BETTER in teacher.sees and not self.judged,
+            "teacher.sees",
+            t("`{better}` is what a `judge` finds best: set one", BETTER),
+        )
         given = method.responses == "given"
-        refuse(given and rollout.n != 1, "rollout.n", "`method.responses: given` takes the best response of each record: set it to 1")
-        refuse(given and rollout.temperature != 1, "rollout.temperature", "`method.responses: given` samples nothing: set it to 1")
-        refuse(given and (self.tools or self.environment), "method.responses", "`given` responses are one answer, without `tools`")
+        refuse(
+            given and rollout.n != 1,
+            "rollout.n",
+            "`method.responses: given` takes the best response of each record: set it to 1",
+        )
+        refuse(
+            given and rollout.temperature != 1,
+            "rollout.temperature",
+            "`method.responses: given` samples nothing: set it to 1",
+        )
+        refuse(
+            given and (self.tools or self.environment),
+            "method.responses",
+            "`given` responses are one answer, without `tools`",
+        )
         return self
 
 

@@ -48,7 +48,9 @@ class Method:
     @cached_property
     def config(self) -> type[RunConfig]:
         """The class of this method's config."""
-        return run_config(self.options, {**self.defaults, "use": self.name}, base=self.config_base, uses_reference=self.reference)
+        return run_config(
+            self.options, {**self.defaults, "use": self.name}, base=self.config_base, uses_reference=self.reference
+        )
 
 
 class Options(Section):

@@ -14,11 +14,22 @@ from preftune.config.run import Positive, Share, Text
 from preftune.data.packing.reduction import by_response
 from preftune.language import t
 from preftune.methods.method import Method
-from preftune.methods.policy_gradient import PolicyGradient, clip, clip_importance, clip_or_penalty, clip_response, plain
+from preftune.methods.policy_gradient import (
+    PolicyGradient,
+    clip,
+    clip_importance,
+    clip_or_penalty,
+    clip_response,
+    plain,
+)
 from preftune.methods.record_loss import always, never
 
-KL = Annotated[float, Field(ge=0, description="KL coefficient: weight of the KL divergence from the reference model; 0 = none")]
-Whiten = Annotated[bool, Field(description="scale advantages to mean 0 and standard deviation 1 over the tokens of a rollout")]
+KL = Annotated[
+    float, Field(ge=0, description="KL coefficient: weight of the KL divergence from the reference model; 0 = none")
+]
+Whiten = Annotated[
+    bool, Field(description="scale advantages to mean 0 and standard deviation 1 over the tokens of a rollout")
+]
 Gamma = Annotated[float, Field(gt=0, le=1, description="discount factor per token")]
 
 
@@ -27,9 +38,13 @@ class OnlineSettings(Section):
 
     kl: KL = 0.05
     kl_target: float | None = Field(
-        None, gt=0, description="adaptive KL controller (1909.08593): change `kl` so that the KL per response, in nats, stays near this"
+        None,
+        gt=0,
+        description="adaptive KL controller (1909.08593): change `kl` so that the KL per response, in nats, stays near this",
     )
-    kl_horizon: Positive = Field(10000, description="responses over which the adaptive KL controller reacts: larger is slower")
+    kl_horizon: Positive = Field(
+        10000, description="responses over which the adaptive KL controller reacts: larger is slower"
+    )
     entropy: float = Field(0.0, ge=0, description="weight of the entropy bonus")
     missing_eos: Literal["keep", "subtract", "replace", "mask"] = Field(
         "subtract",
@@ -43,11 +58,14 @@ class OnlineSettings(Section):
     )
     reward_clip: float | None = Field(None, gt=0, description="clip scores to the range from minus this to this")
     normalise: Literal["none", "running"] = Field(
-        "none", description="running = scale scores to mean 0 and standard deviation 1 over all scores of the run so far"
+        "none",
+        description="running = scale scores to mean 0 and standard deviation 1 over all scores of the run so far",
     )
     passes: Positive = Field(1, description="times that each rollout is used for training (PPO epochs)")
     target_kl: float | None = Field(
-        None, gt=0, description="skip the rest of a rollout's steps once the approximate KL from the policy that sampled it is above this"
+        None,
+        gt=0,
+        description="skip the rest of a rollout's steps once the approximate KL from the policy that sampled it is above this",
     )
     old_logprobs: Literal["auto", "recomputed", "rollout"] = Field(
         "auto",
@@ -62,11 +80,23 @@ class OnlineSettings(Section):
 
     @model_validator(mode="after")
     def _check_kl_and_penalty(self) -> OnlineSettings:
-        refuse(self.kl_target is not None and self.kl == 0, "method.kl_target", "`kl_target` adapts `kl`, which must not start at 0")
-        refuse(self.kl_target is None and self.changed("kl_horizon"), "method.kl_horizon", "`kl_horizon` has no effect without `kl_target`")
+        refuse(
+            self.kl_target is not None and self.kl == 0,
+            "method.kl_target",
+            "`kl_target` adapts `kl`, which must not start at 0",
+        )
+        refuse(
+            self.kl_target is None and self.changed("kl_horizon"),
+            "method.kl_horizon",
+            "`kl_horizon` has no effect without `kl_target`",
+        )
         refuse(self.kl == 0 and self.changed("kl_loss"), "method.kl_loss", "`kl_loss` has no effect with `kl: 0`")
         why = t("`missing_eos_penalty` has no effect with `missing_eos: {value}`", self.missing_eos)
-        refuse(self.missing_eos in ("keep", "mask") and self.changed("missing_eos_penalty"), "method.missing_eos_penalty", why)
+        refuse(
+            self.missing_eos in ("keep", "mask") and self.changed("missing_eos_penalty"),
+            "method.missing_eos_penalty",
+            why,
+        )
         return self
 
 
@@ -76,7 +106,9 @@ class ClipSettings(OnlineSettings):
     clip: float = Field(0.2, gt=0, description="PPO clip range: the policy ratio is clipped to 1 - clip ... 1 + clip")
     clip_high: float | None = Field(None, gt=0, description="upper clip range, where it differs from `clip`")
     dual_clip: float | None = Field(
-        None, gt=1, description="dual clip (1912.09729): upper bound of the ratio where the advantage is negative; null = off"
+        None,
+        gt=1,
+        description="dual clip (1912.09729): upper bound of the ratio where the advantage is negative; null = off",
     )
 
 
@@ -91,16 +123,23 @@ class PPOSettings(WhitenSettings):
     """Settings of PPO."""
 
     objective: Literal["clip", "penalty"] = Field(
-        "clip", description="how the policy is kept close to the one that sampled: clip the ratio, or add a KL penalty to the loss"
+        "clip",
+        description="how the policy is kept close to the one that sampled: clip the ratio, or add a KL penalty to the loss",
     )
     penalty: float = Field(1.0, gt=0, description="with `objective: penalty`: initial coefficient of the penalty")
     penalty_target: float = Field(
-        0.01, gt=0, description="with `objective: penalty`: target KL of an update; the coefficient is doubled above it and halved below"
+        0.01,
+        gt=0,
+        description="with `objective: penalty`: target KL of an update; the coefficient is doubled above it and halved below",
     )
     lam: Share = Field(0.95, description="GAE lambda: lower relies more on the critic, higher on the rewards")
     k_step: Positive | None = Field(None, description="use k-step returns instead of GAE, with this k")
-    whiten_rewards: bool = Field(False, description="scale token rewards to standard deviation 1 before advantages are computed")
-    value_clip: float | None = Field(0.2, gt=0, description="clip range of the critic's values around their old ones; null = off")
+    whiten_rewards: bool = Field(
+        False, description="scale token rewards to standard deviation 1 before advantages are computed"
+    )
+    value_clip: float | None = Field(
+        0.2, gt=0, description="clip range of the critic's values around their old ones; null = off"
+    )
     value_weight: float | None = Field(
         None, gt=0, description="weight of the value loss; null = 1 for a separate critic, 0.1 for `critic: shared`"
     )
@@ -109,7 +148,9 @@ class PPOSettings(WhitenSettings):
         description="initial critic (value model): a model, policy = a copy of the policy, shared = a value head on the policy itself; "
         "auto = the reward model in `judge` if it has the policy's tokenizer, else policy",
     )
-    critic_lr: Annotated[float, Field(gt=0)] | None = Field(None, description="peak learning rate of the critic; null = 9 times `lr`")
+    critic_lr: Annotated[float, Field(gt=0)] | None = Field(
+        None, description="peak learning rate of the critic; null = 9 times `lr`"
+    )
     critic_warmup: Annotated[int, Field(ge=0)] = Field(0, description="first steps in which only the critic is trained")
 
     @model_validator(mode="after")
@@ -147,7 +188,8 @@ class GroupSettings(ClipSettings):
         description="KL estimator in the loss: k3 as in the paper, k2 with the exact gradient, k3_is with importance weights as in TRL",
     )
     scale: Literal["group", "batch", "none"] = Field(
-        "group", description="standard deviation that advantages are divided by: of the prompt's group, of the whole rollout, or none"
+        "group",
+        description="standard deviation that advantages are divided by: of the prompt's group, of the whole rollout, or none",
     )
     loss_average: Literal["token", "response", "budget"] = Field(
         "token",
@@ -155,7 +197,8 @@ class GroupSettings(ClipSettings):
         "`max_new_tokens` (Dr. GRPO)",
     )
     redraw: Annotated[int, Field(ge=0)] = Field(
-        0, description="dynamic sampling (DAPO): replace prompts whose responses all have the same score, up to this many times; 0 = off"
+        0,
+        description="dynamic sampling (DAPO): replace prompts whose responses all have the same score, up to this many times; 0 = off",
     )
 
 
@@ -165,7 +208,8 @@ class GSPOSettings(GroupSettings):
     clip: float = Field(3e-4, gt=0, description="clip range of the ratio of whole responses")
     clip_high: float | None = Field(4e-4, gt=0, description="upper clip range; null = `clip`")
     loss_average: Literal["token", "response", "budget"] = Field(
-        "response", description="how losses are averaged: over all tokens, per response first, or divided by `max_new_tokens`"
+        "response",
+        description="how losses are averaged: over all tokens, per response first, or divided by `max_new_tokens`",
     )
 
 
@@ -177,7 +221,11 @@ class CISPOSettings(GroupSettings):
 
     @model_validator(mode="after")
     def _check_dual_clip(self) -> CISPOSettings:
-        refuse(self.dual_clip is not None, "method.dual_clip", "`dual_clip` has no effect here: weights are clipped whatever the advantage")
+        refuse(
+            self.dual_clip is not None,
+            "method.dual_clip",
+            "`dual_clip` has no effect here: weights are clipped whatever the advantage",
+        )
         return self
 
 
@@ -267,7 +315,9 @@ ROWS = (
         when="Use it for mixture-of-experts policies and long responses, where ratios of single tokens are noisy.",
         options=GSPOSettings,
         defaults=_defaults(8),
-        policy_gradient=PolicyGradient(advantages=advantages.group, token_loss=clip_response(mean=True), group=True, kl_in_reward=never),
+        policy_gradient=PolicyGradient(
+            advantages=advantages.group, token_loss=clip_response(mean=True), group=True, kl_in_reward=never
+        ),
     ),
     online_method(
         name="cispo",
@@ -277,7 +327,9 @@ ROWS = (
         when="Use it where a rollout makes several steps, and PPO's clipping would drop rare but decisive tokens.",
         options=CISPOSettings,
         defaults=_defaults(8),
-        policy_gradient=PolicyGradient(advantages=advantages.group, token_loss=clip_importance, group=True, kl_in_reward=never),
+        policy_gradient=PolicyGradient(
+            advantages=advantages.group, token_loss=clip_importance, group=True, kl_in_reward=never
+        ),
     ),
     online_method(
         name="rloo",

@@ -40,7 +40,9 @@ def with_advantages(method: Method, word: str) -> Method:
     assert own is not None
     _require(function, ["scores"], method, word)
     if own.critic:
-        raise UserError(t("{title} takes its advantages from a critic", t(method.title)), where=word, fix="Take grpo or reinforce.")
+        raise UserError(
+            t("{title} takes its advantages from a critic", t(method.title)), where=word, fix="Take grpo or reinforce."
+        )
 
     def advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, None]:
         rewards = token_rewards(rollout, kl if own.kl_in_reward(settings) else 0.0).sum(1).view(rollout.scores.shape)

@@ -47,27 +47,41 @@ def with_loss(method: Method, word: str) -> Method:
         select = _with_columns(select, columns, why)
         unread = _read_by(method.loss.formula) - {*parameters}
     elif len(needed := [one for one in parameters.values() if one.default is one.empty]) == len(WHOLE):
-        loss = _of_batch(method.loss, function, [name for name in parameters if name not in (one.name for one in needed)])
+        loss = _of_batch(
+            method.loss, function, [name for name in parameters if name not in (one.name for one in needed)]
+        )
         kept = [getattr(method.loss, part.name) for part in fields(RecordLoss) if part.name not in REPLACED]
         unread = _read_by(method.loss.function) - _read_by(function, type(function).__call__, method.reference, *kept)
     else:
-        what = t("a loss takes ({of_pairs}) with settings and columns by name, or ({of_batch})", ", ".join(PAIR), ", ".join(WHOLE))
+        what = t(
+            "a loss takes ({of_pairs}) with settings and columns by name, or ({of_batch})",
+            ", ".join(PAIR),
+            ", ".join(WHOLE),
+        )
         raise UserError(t("{what}; this function takes ({parameters})", what, ", ".join(parameters)), where=word)
 
     def advise(records: object, settings: Any) -> str | None:
         names = ", ".join(f"`method.{name}`" for name in sorted(unread & settings.model_fields_set))
-        line = "{names}: no effect on the loss, because {word} takes the place of what reads this, and does not read it."
+        line = (
+            "{names}: no effect on the loss, because {word} takes the place of what reads this, and does not read it."
+        )
         return t(line, names, word) if names else None
 
-    own = replace(method.loss, function=loss, select_responses=select, first_loss=lambda records, settings: None, advise=advise)
+    own = replace(
+        method.loss, function=loss, select_responses=select, first_loss=lambda records, settings: None, advise=advise
+    )
     return replace(method, loss=own)
 
 
-def _of_pairs(method: Method, loss: RecordLoss, function: Callable[..., Any], columns: Sequence[str], word: str) -> LossFunction:
+def _of_pairs(
+    method: Method, loss: RecordLoss, function: Callable[..., Any], columns: Sequence[str], word: str
+) -> LossFunction:
     with_formula = loss.with_formula
     if with_formula is None:
         raise UserError(
-            t("{title} compares no pairs", method.title), where=word, fix=t("Write the loss as f({parameters}).", ", ".join(WHOLE))
+            t("{title} compares no pairs", method.title),
+            where=word,
+            fix=t("Write the loss as f({parameters}).", ", ".join(WHOLE)),
         )
     names = [name for name in inspect.signature(function).parameters if name not in (*PAIR, *columns)]
 
@@ -134,8 +148,15 @@ def _read_by(*code: Any) -> set[str]:
             waiting += [thing.func, *thing.args]
         elif inspect.isfunction(thing) and thing not in seen:
             seen.append(thing)
-            used = {name for part in _parts(thing.__code__) for name in (*part.co_names, *part.co_consts) if isinstance(name, str)}
-            waiting += [thing.__globals__.get(name) for name in used] + [cell.cell_contents for cell in thing.__closure__ or ()]
+            used = {
+                name
+                for part in _parts(thing.__code__)
+                for name in (*part.co_names, *part.co_consts)
+                if isinstance(name, str)
+            }
+            waiting += [thing.__globals__.get(name) for name in used] + [
+                cell.cell_contents for cell in thing.__closure__ or ()
+            ]
             names |= used
     return names
 

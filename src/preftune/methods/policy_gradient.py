@@ -52,7 +52,12 @@ class PolicyGradient:
 
     def loss(self, settings: Any, max_new_tokens: int) -> RecordLoss:
         """The loss on the records of a rollout."""
-        reductions = {None: self.reduction, "token": by_token, "response": by_response, "budget": by_budget(max_new_tokens)}
+        reductions = {
+            None: self.reduction,
+            "token": by_token,
+            "response": by_response,
+            "budget": by_budget(max_new_tokens),
+        }
         reduction = reductions[getattr(settings, "loss_average", None)]
         return RecordLoss(function=partial(policy_loss, self.token_loss), reduction=reduction)
 
@@ -90,7 +95,9 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
     if first_step and "sampler_logprobs" in rollout:
         metrics["sampler_gap"] = mean_over((logprobs - rollout["sampler_logprobs"]).abs(), counts)
     if settings.importance_cap is not None:
-        importance = losses.policy_gradient.truncated_importance(old_logprobs, rollout["sampler_logprobs"], settings.importance_cap)
+        importance = losses.policy_gradient.truncated_importance(
+            old_logprobs, rollout["sampler_logprobs"], settings.importance_cap
+        )
         per_token = per_token * importance
         metrics["importance"] = mean_over(importance, counts)
     if "reference_logprobs" in rollout:
@@ -108,7 +115,9 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
     loss = (batch.token_weight * per_token).sum()
     metrics["policy_loss"] = (loss.detach(), batch.prompt_weight.sum())  # a sum over micro-batches, shown as it is
     if out.values is not None:
-        errors = losses.policy_gradient.value_loss(out.values, rollout["values"], rollout["returns"], settings.value_clip)
+        errors = losses.policy_gradient.value_loss(
+            out.values, rollout["values"], rollout["returns"], settings.value_clip
+        )
         loss = loss + out.coefficients["value"] * (batch.token_weight * errors).sum()
         metrics["value_loss"] = mean_over(errors, counts)
     return loss, metrics
@@ -137,7 +146,9 @@ def clip_or_penalty(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any
     if settings.objective == "clip":
         return clip(log_ratio, out, batch, settings)
     assert out.coefficients is not None
-    per_token = losses.policy_gradient.penalised(log_ratio, batch.token_values["advantages"], out.coefficients["penalty"])
+    per_token = losses.policy_gradient.penalised(
+        log_ratio, batch.token_values["advantages"], out.coefficients["penalty"]
+    )
     return per_token, per_token.new_zeros(per_token.shape).bool()
 
 
@@ -155,7 +166,9 @@ def clip_importance(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any
     """CISPO: REINFORCE with a clipped importance weight."""
     assert out.token_logprobs is not None
     high = settings.clip if settings.clip_high is None else settings.clip_high
-    return losses.policy_gradient.cispo(log_ratio, out.token_logprobs, batch.token_values["advantages"], settings.clip, high)
+    return losses.policy_gradient.cispo(
+        log_ratio, out.token_logprobs, batch.token_values["advantages"], settings.clip, high
+    )
 
 
 def plain(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:

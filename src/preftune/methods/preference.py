@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from preftune.data.packing.batch import Batch
     from preftune.losses.metrics import Metrics
 
-SFTWeight = Annotated[float, Field(ge=0.0, description="weight of an added SFT loss on the best response (mean over its tokens)")]
+SFTWeight = Annotated[
+    float, Field(ge=0.0, description="weight of an added SFT loss on the best response (mean over its tokens)")
+]
 
 
 class ReferenceOptions(PairOptions):
@@ -39,7 +41,10 @@ class DPOOptions(ReferenceOptions):
         "reverse_kl", description="divergence from the reference (f-DPO, arXiv 2309.16240); reverse_kl is plain DPO"
     )
     alpha: float | None = Field(
-        None, gt=0.0, lt=1.0, description="for `f_divergence: alpha`: near 0 it is reverse_kl, near 1 forward_kl; null is 0.5"
+        None,
+        gt=0.0,
+        lt=1.0,
+        description="for `f_divergence: alpha`: near 0 it is reverse_kl, near 1 forward_kl; null is 0.5",
     )
 
     @model_validator(mode="after")
@@ -68,7 +73,9 @@ class DPOPOptions(EachOptions):
     """DPO-Positive."""
 
     beta: Beta = 0.1
-    penalty: float = Field(50.0, ge=0.0, description="how much it costs if the preferred response becomes less likely; lambda in the paper")
+    penalty: float = Field(
+        50.0, ge=0.0, description="how much it costs if the preferred response becomes less likely; lambda in the paper"
+    )
 
 
 class NCAOptions(EachOptions):
@@ -80,19 +87,27 @@ class NCAOptions(EachOptions):
 class SPPOOptions(EachOptions):
     """Self-play preference optimisation."""
 
-    beta: float = Field(0.1, gt=0.0, description="strength of the KL penalty: both log-ratios are trained towards 1 / (2 beta) from 0")
+    beta: float = Field(
+        0.1, gt=0.0, description="strength of the KL penalty: both log-ratios are trained towards 1 / (2 beta) from 0"
+    )
 
 
 class IPOOptions(ReferenceOptions):
     """Identity preference optimisation."""
 
-    beta: float = Field(0.1, gt=0.0, description="strength of the KL penalty: the difference of log-ratios is trained towards 1 / (2 beta)")
+    beta: float = Field(
+        0.1,
+        gt=0.0,
+        description="strength of the KL penalty: the difference of log-ratios is trained towards 1 / (2 beta)",
+    )
 
 
 class LengthNormalisedOptions(ReferenceOptions):
     """Length-normalised DPO."""
 
-    beta: float = Field(5.0, gt=0.0, description=f"{KL_PENALTY}. It multiplies means over tokens, so it is larger than in plain DPO")
+    beta: float = Field(
+        5.0, gt=0.0, description=f"{KL_PENALTY}. It multiplies means over tokens, so it is larger than in plain DPO"
+    )
 
 
 class RSOOptions(ReferenceOptions):
@@ -115,7 +130,9 @@ class WithoutReference(PairOptions):
 class SLiCOptions(WithoutReference):
     """Sequence likelihood calibration."""
 
-    beta: float = Field(1.0, gt=0.0, description="the better response should have a log-probability that is higher by 1 / beta")
+    beta: float = Field(
+        1.0, gt=0.0, description="the better response should have a log-probability that is higher by 1 / beta"
+    )
     sft_weight: SFTWeight = 0.5
 
 
@@ -130,7 +147,9 @@ class SimPOOptions(WithoutReference):
     """Simple preference optimisation."""
 
     beta: float = Field(2.0, gt=0.0, description="factor of the difference of mean log-probabilities")
-    gamma_ratio: float = Field(0.5, ge=0.0, description="margin between the mean log-probabilities: gamma / beta in the paper")
+    gamma_ratio: float = Field(
+        0.5, ge=0.0, description="margin between the mean log-probabilities: gamma / beta in the paper"
+    )
     sft_weight: SFTWeight = 0.0
 
 
@@ -139,7 +158,9 @@ class ORPOOptions(WithoutReference):
 
     beta: ClassVar[float] = 1.0
     sft_weight: ClassVar[float] = 1.0
-    weight: float = Field(0.1, gt=0.0, description="weight of the odds ratio loss next to the SFT loss on the best response")
+    weight: float = Field(
+        0.1, gt=0.0, description="weight of the odds ratio loss next to the SFT loss on the best response"
+    )
 
 
 # ---------------------------------------------------------------- what is compared of a pair
@@ -202,10 +223,14 @@ def _loss(compared: Compared, formula: Formula, out: Outputs, batch: Batch, opti
     values, logp, pairwise = compared(out, batch, options), _logp(out, batch, options), losses.pairwise
     pair_losses = formula(values.unsqueeze(2), values.unsqueeze(1), options)  # [G, N, N]: response i chosen, j rejected
     loss = (pairwise.mean_over_pairs(pair_losses, batch.preference) * batch.prompt_weight).sum()
-    metrics = pairwise.pair_metrics(options.beta * values, batch.preference) | pairwise.logp_metrics(logp, batch.preference)
+    metrics = pairwise.pair_metrics(options.beta * values, batch.preference) | pairwise.logp_metrics(
+        logp, batch.preference
+    )
     if not options.sft_weight:
         return loss, metrics
-    nll, more = losses.single.best_response_likelihood(logp / batch.length.clamp(min=1), batch.best, batch.prompt_weight)
+    nll, more = losses.single.best_response_likelihood(
+        logp / batch.length.clamp(min=1), batch.best, batch.prompt_weight
+    )
     return loss + options.sft_weight * nll, metrics | more
 
 
@@ -392,7 +417,9 @@ ROWS = (
     ),
     _method(
         _mean(_logp),
-        lambda chosen, rejected, options: losses.dpo.simpo(chosen, rejected, options.beta, options.gamma_ratio * options.beta),
+        lambda chosen, rejected, options: losses.dpo.simpo(
+            chosen, rejected, options.beta, options.gamma_ratio * options.beta
+        ),
         name="simpo",
         title="Simple preference optimisation",
         paper="2405.14734",

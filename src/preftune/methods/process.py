@@ -33,15 +33,20 @@ TARGET = "right"
 class ProcessOptions(Options):
     """Process reward model."""
 
-    neutral: Literal["right", "wrong", "ignore"] = Field("right", description="what a step with the label neutral (0) counts as")
+    neutral: Literal["right", "wrong", "ignore"] = Field(
+        "right", description="what a step with the label neutral (0) counts as"
+    )
     until_mistake: bool = Field(
-        True, description="learn the steps up to the first wrong one only: later ones depend on it; with `spans` learn all"
+        True,
+        description="learn the steps up to the first wrong one only: later ones depend on it; with `spans` learn all",
     )
     spans: tuple[str, ...] = Field(
-        (), description="learn from marked errors instead of steps: a segment is wrong if a span of one of these kinds overlaps it"
+        (),
+        description="learn from marked errors instead of steps: a segment is wrong if a span of one of these kinds overlaps it",
     )
     per: Per = Field(
-        "line", description="what a step of an unlabelled response is: a line, sentence or clause; with `spans` also in training"
+        "line",
+        description="what a step of an unlabelled response is: a line, sentence or clause; with `spans` also in training",
     )
     solution: Literal["product", "min"] = Field(
         "product", description="score of a solution: the product of its steps' scores, or the lowest"
@@ -76,7 +81,11 @@ def _keep_steps(record: TokenizedRecord, options: ProcessOptions) -> TokenizedRe
         masks.append(mask)
         targets.append(right[mask])
     some = [n for n, mask in enumerate(masks) if mask.any()]
-    return replace(record, loss_mask=tuple(masks), token_values={TARGET: tuple(targets)}).keep(some) if some else "no_steps"
+    return (
+        replace(record, loss_mask=tuple(masks), token_values={TARGET: tuple(targets)}).keep(some)
+        if some
+        else "no_steps"
+    )
 
 
 def outcomes(record: TokenizedRecord) -> np.ndarray:
@@ -103,7 +112,8 @@ def _from_spans(examples: Sequence[Example], options: ProcessOptions) -> Callabl
 
     def convert(example: Example) -> Example:
         responses = tuple(
-            steps_of_spans(one, options.spans, options.per) if annotated(one) else replace(one, steps=()) for one in example.responses
+            steps_of_spans(one, options.spans, options.per) if annotated(one) else replace(one, steps=())
+            for one in example.responses
         )
         return replace(example, responses=responses)
 
@@ -112,7 +122,11 @@ def _from_spans(examples: Sequence[Example], options: ProcessOptions) -> Callabl
 
 def labelled(examples: Sequence[Example], scoring: Scoring) -> list[Example]:
     """The records with their steps as a trained model knows them: made from marked errors if it learned from those."""
-    return list(map(_from_spans(examples, ProcessOptions.model_validate({"spans": scoring.spans, "per": scoring.per})), examples))
+    return list(
+        map(
+            _from_spans(examples, ProcessOptions.model_validate({"spans": scoring.spans, "per": scoring.per})), examples
+        )
+    )
 
 
 def at_steps(record: TokenizedRecord) -> TokenizedRecord | str:
@@ -126,7 +140,9 @@ def _check_spans(examples: Sequence[Example], options: ProcessOptions) -> None:
         if name not in kinds:
             fix = t("Marked are: {kinds}.", ", ".join(sorted(kinds)) or t("none"))
             raise UserError(
-                t("no response has a span of the kind `{name}`, which is in method.spans", name), where=examples[0].where, fix=fix
+                t("no response has a span of the kind `{name}`, which is in method.spans", name),
+                where=examples[0].where,
+                fix=fix,
             )
 
 

@@ -28,9 +28,13 @@ if TYPE_CHECKING:
 class RRHFOptions(Options):
     """Rank responses to align with human feedback."""
 
-    weight: float = Field(1.0, gt=0.0, description="weight of the ranking loss next to the SFT loss on the best response")
+    weight: float = Field(
+        1.0, gt=0.0, description="weight of the ranking loss next to the SFT loss on the best response"
+    )
     length_exponent: float = Field(
-        1.0, ge=0.0, description="a response's log-probability is divided by its length to this power: 1 gives the mean, 0 the sum"
+        1.0,
+        ge=0.0,
+        description="a response's log-probability is divided by its length to this power: 1 gives the mean, 0 the sum",
     )
     sft_reduction: Literal["mean", "sum"] = Field(
         "mean", description="SFT loss of the best response: mean over its tokens, or their sum as in the paper"
@@ -41,7 +45,9 @@ class PROOptions(Options):
     """Preference ranking optimisation."""
 
     sft_weight: float = Field(
-        0.05, ge=0.0, description="weight of the SFT loss on the best response (sum over its tokens), multiplied by (responses - 1) squared"
+        0.05,
+        ge=0.0,
+        description="weight of the SFT loss on the best response (sum over its tokens), multiplied by (responses - 1) squared",
     )
     temperatures: Literal["none", "score_gaps"] = Field(
         "none", description="score_gaps weighs each contrast by the difference of the numeric scores, as in the paper"
@@ -51,7 +57,9 @@ class PROOptions(Options):
 class KnowPATOptions(Options):
     """Knowledgeable preference alignment."""
 
-    weight: float = Field(0.01, gt=0.0, description="weight of the preference loss next to the SFT loss on the best response")
+    weight: float = Field(
+        0.01, gt=0.0, description="weight of the preference loss next to the SFT loss on the best response"
+    )
 
 
 class ListwiseDPOOptions(Options):
@@ -66,15 +74,23 @@ class ListwiseDPOOptions(Options):
 def _ranked(out: Outputs, batch: Batch) -> Ranked:
     assert out.token_logprobs is not None
     order = batch.preference > batch.preference.mT
-    return losses.ranking.Ranked(batch.per_response(out.token_logprobs), batch.length, order, batch.best, batch.prompt_weight)
+    return losses.ranking.Ranked(
+        batch.per_response(out.token_logprobs), batch.length, order, batch.best, batch.prompt_weight
+    )
 
 
 def _rrhf(out: Outputs, batch: Batch, options: RRHFOptions) -> tuple[Tensor, Metrics]:
-    return losses.ranking.rrhf(_ranked(out, batch), options.weight, options.length_exponent, options.sft_reduction == "sum")
+    return losses.ranking.rrhf(
+        _ranked(out, batch), options.weight, options.length_exponent, options.sft_reduction == "sum"
+    )
 
 
 def _pro(out: Outputs, batch: Batch, options: PROOptions) -> tuple[Tensor, Metrics]:
-    ratings = batch.target_ratings[..., 0] if options.temperatures == "score_gaps" and batch.target_ratings is not None else None
+    ratings = (
+        batch.target_ratings[..., 0]
+        if options.temperatures == "score_gaps" and batch.target_ratings is not None
+        else None
+    )
     return losses.ranking.pro(_ranked(out, batch), options.sft_weight, ratings)
 
 

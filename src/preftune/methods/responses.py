@@ -41,7 +41,9 @@ def keep_ordered(record: TokenizedRecord, options: Any) -> TokenizedRecord | str
 def keep_ranked(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
     """As `keep_ordered`; `preference` is then the ranking too, also where comparisons contradict each other."""
     kept = keep_ordered(record, options)
-    return kept if isinstance(kept, str) else replace(kept, preference=(kept.scores[:, None] > kept.scores).astype(float))
+    return (
+        kept if isinstance(kept, str) else replace(kept, preference=(kept.scores[:, None] > kept.scores).astype(float))
+    )
 
 
 Pairs = Literal["all", "adjacent", "best_vs_rest", "best_vs_worst"]
@@ -60,7 +62,9 @@ class PairOptions(Options):
 def keep_preferred(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
     """Every response, if someone preferred one over another; of the pairs those that `options.pairs` names."""
     pairs: Pairs = getattr(options, "pairs", "all")
-    kept = record if pairs == "all" else replace(record, preference=record.preference * chosen_pairs(record.scores, pairs))
+    kept = (
+        record if pairs == "all" else replace(record, preference=record.preference * chosen_pairs(record.scores, pairs))
+    )
     return kept if kept.preference.any() else "no_preference"
 
 

@@ -37,7 +37,9 @@ class ImitationOptions(Options):
     """Settings of all reward models."""
 
     imitation: float = Field(
-        0.0, ge=0.0, description="weight of an added SFT loss on the best response, for which the model keeps its language head; 0 is off"
+        0.0,
+        ge=0.0,
+        description="weight of an added SFT loss on the best response, for which the model keeps its language head; 0 is off",
     )
     normalise: Normalise = Field(
         "none",
@@ -49,7 +51,9 @@ class ImitationOptions(Options):
     @model_validator(mode="after")
     def _learns(self) -> ImitationOptions:
         refuse(
-            self.freeze and self.imitation, "method.imitation", "`imitation` has no effect with `freeze`: the language model does not learn"
+            self.freeze and self.imitation,
+            "method.imitation",
+            "`imitation` has no effect with `freeze`: the language model does not learn",
         )
         return self
 
@@ -60,7 +64,9 @@ class AttributeOptions(ImitationOptions):
     attributes: tuple[Annotated[str, Field(min_length=1)], ...] = Field(
         (), description="names of the scores to learn, with one head each; empty learns the overall order or score"
     )
-    weights: dict[str, Annotated[float, Field(gt=0.0)]] = Field({}, description="weight of each attribute's loss, by name; default 1")
+    weights: dict[str, Annotated[float, Field(gt=0.0)]] = Field(
+        {}, description="weight of each attribute's loss, by name; default 1"
+    )
     score_weights: dict[str, float] = Field(
         {},
         description="weight of each attribute in a response's final score, by name; default 1, negative where less is better",
@@ -68,23 +74,36 @@ class AttributeOptions(ImitationOptions):
 
     @model_validator(mode="after")
     def _attributes_once(self) -> AttributeOptions:
-        refuse(len(set(self.attributes)) < len(self.attributes), "method.attributes", "`attributes` contains a name twice")
+        refuse(
+            len(set(self.attributes)) < len(self.attributes), "method.attributes", "`attributes` contains a name twice"
+        )
         for key, weights in (("weights", self.weights), ("score_weights", self.score_weights)):
             for name in weights:
-                refuse(name not in self.attributes, f"method.{key}", t("`{key}` has `{name}`, which is not in `attributes`", key, name))
+                refuse(
+                    name not in self.attributes,
+                    f"method.{key}",
+                    t("`{key}` has `{name}`, which is not in `attributes`", key, name),
+                )
         why = "`score_weights` are all 0, so every response would score 0"
-        refuse(self.attributes and not any(self.score_weights.get(name, 1.0) for name in self.attributes), "method.score_weights", why)
+        refuse(
+            self.attributes and not any(self.score_weights.get(name, 1.0) for name in self.attributes),
+            "method.score_weights",
+            why,
+        )
         return self
 
 
 class RewardOptions(PairOptions, AttributeOptions):
     """Pairwise reward model."""
 
-    centering: float = Field(0.0, ge=0.0, description="weight of (r_i + r_j)^2, which keeps rewards centred on 0; 0.01 is usual, 0 is off")
+    centering: float = Field(
+        0.0, ge=0.0, description="weight of (r_i + r_j)^2, which keeps rewards centred on 0; 0.01 is usual, 0 is off"
+    )
     label_smoothing: float = Field(0.0, ge=0.0, lt=0.5, description="assumed probability that a comparison is wrong")
     confidence: Confidence = 0.0
     margin: Literal["none", "given"] = Field(
-        "none", description="margin between the two rewards: none, or the strength that annotators gave with the comparison"
+        "none",
+        description="margin between the two rewards: none, or the strength that annotators gave with the comparison",
     )
     margin_scale: float | None = Field(None, gt=0.0, description="factor from strength to margin; null is 1")
     safety: str | None = Field(
@@ -94,21 +113,30 @@ class RewardOptions(PairOptions, AttributeOptions):
         "attribute that of all others (Llama 2, arXiv 2307.09288); null adds attributes up",
     )
     safety_threshold: float | None = Field(
-        None, gt=0.0, lt=1.0, description="for `safety`: a response is unsafe if the sigmoid of its reward is below this; null is 0.15"
+        None,
+        gt=0.0,
+        lt=1.0,
+        description="for `safety`: a response is unsafe if the sigmoid of its reward is below this; null is 0.15",
     )
 
     @model_validator(mode="after")
     def _consistent(self) -> RewardOptions:
         why = "`margin_scale` has no effect without `margin: given`"
         refuse(self.margin_scale is not None and self.margin == "none", "method.margin_scale", why)
-        why = "`margin: given` cannot be used with `attributes`: a strength belongs to a comparison, not to an attribute"
+        why = (
+            "`margin: given` cannot be used with `attributes`: a strength belongs to a comparison, not to an attribute"
+        )
         refuse(self.attributes and self.margin == "given", "method.margin", why)
         why = "`pairs` cannot be used with `attributes`: each attribute has its own ranking"
         refuse(self.attributes and self.pairs != "all", "method.pairs", why)
         why = "`safety_threshold` has no effect without `safety`"
         refuse(self.safety_threshold is not None and self.safety is None, "method.safety_threshold", why)
         why = "`safety` must name one of two `attributes`"
-        refuse(self.safety is not None and (self.safety not in self.attributes or len(self.attributes) != 2), "method.safety", why)
+        refuse(
+            self.safety is not None and (self.safety not in self.attributes or len(self.attributes) != 2),
+            "method.safety",
+            why,
+        )
         why = "`score_weights` has no effect with `safety`: only one attribute at a time is the score"
         refuse(self.safety is not None and self.score_weights, "method.score_weights", why)
         return self
@@ -123,7 +151,9 @@ class PointwiseOptions(AttributeOptions):
         "or by each one's offset on responses that several annotators scored",
     )
     shrinkage: float | None = Field(
-        None, ge=0.0, description="for zscore: how many average ratings are added to each annotator's own, for those with few; null is 5"
+        None,
+        ge=0.0,
+        description="for zscore: how many average ratings are added to each annotator's own, for those with few; null is 5",
     )
 
     @model_validator(mode="after")
@@ -137,7 +167,8 @@ class ListwiseOptions(ImitationOptions):
     """Listwise reward model."""
 
     mean_over_stages: bool = Field(
-        False, description="divide a ranking's loss by its number of stages, so that long rankings count no more than pairs"
+        False,
+        description="divide a ranking's loss by its number of stages, so that long rankings count no more than pairs",
     )
 
 
@@ -182,13 +213,23 @@ def _check_attributes(examples: Sequence[Example], options: AttributeOptions) ->
     for name in options.attributes:
         if name not in scored:
             near = closest(name, scored)
-            fix = t("Did you mean {near}?", near) if near else t("Scored attributes: {scored}.", ", ".join(scored) or t("none"))
-            raise UserError(t("no record has a score for `{name}`, which is in method.attributes", name), where=examples[0].where, fix=fix)
+            fix = (
+                t("Did you mean {near}?", near)
+                if near
+                else t("Scored attributes: {scored}.", ", ".join(scored) or t("none"))
+            )
+            raise UserError(
+                t("no record has a score for `{name}`, which is in method.attributes", name),
+                where=examples[0].where,
+                fix=fix,
+            )
 
 
 def _check_pairs(examples: Sequence[Example], options: RewardOptions) -> None:
     _check_attributes(examples, options)
-    if options.margin == "given" and not any(one.strength is not None for example in examples for one in example.comparisons):
+    if options.margin == "given" and not any(
+        one.strength is not None for example in examples for one in example.comparisons
+    ):
         raise UserError(
             "no comparison has a strength, which `margin: given` needs",
             where=examples[0].where,
@@ -202,7 +243,9 @@ def _check_ratings(examples: Sequence[Example], options: PointwiseOptions) -> No
         return
     where, fix = examples[0].where, "set method.annotators to none."
     if all(example.annotator is None for example in examples):
-        raise UserError("no record names its annotator", where=where, fix=t("Give records an `annotator`, or {fix}", fix))
+        raise UserError(
+            "no record names its annotator", where=where, fix=t("Give records an `annotator`, or {fix}", fix)
+        )
     if options.annotators == "additive" and not any(shared_items(ratings) for ratings in ratings_of(examples).values()):
         what = "no response is scored by two annotators, which `annotators: additive` needs to compare them"
         raise UserError(what, where=where, fix=t("Use zscore, or {fix}", fix))
@@ -226,8 +269,13 @@ def _weights(options: AttributeOptions) -> list[float]:
 
 def _scoring(options: AttributeOptions) -> Scoring:
     """How the heads become one score."""
-    safety, threshold = getattr(options, "safety", None), getattr(options, "safety_threshold", None) or Scoring.threshold
-    weights = tuple(options.score_weights.get(name, 1.0) for name in options.attributes) if options.score_weights else ()
+    safety, threshold = (
+        getattr(options, "safety", None),
+        getattr(options, "safety_threshold", None) or Scoring.threshold,
+    )
+    weights = (
+        tuple(options.score_weights.get(name, 1.0) for name in options.attributes) if options.score_weights else ()
+    )
     return Scoring(options.attributes, weights, safety=safety, threshold=threshold)
 
 
@@ -239,9 +287,15 @@ def _over_heads(
     rewards = out.rewards if out.rewards.ndim == 3 else out.rewards.unsqueeze(2)
     losses, metrics = zip(*(loss_of(rewards[..., a], a) for a in range(rewards.shape[2])), strict=True)
     total = sum(weight * loss for weight, loss in zip(_weights(options), losses, strict=True))
-    merged: Metrics = {name: (_sum(m[name][0] for m in metrics), _sum(m[name][1] for m in metrics)) for name in metrics[0]}
+    merged: Metrics = {
+        name: (_sum(m[name][0] for m in metrics), _sum(m[name][1] for m in metrics)) for name in metrics[0]
+    }
     if len(metrics) > 1:
-        merged |= {f"accuracy_{name}": m["accuracy"] for name, m in zip(options.attributes, metrics, strict=True) if "accuracy" in m}
+        merged |= {
+            f"accuracy_{name}": m["accuracy"]
+            for name, m in zip(options.attributes, metrics, strict=True)
+            if "accuracy" in m
+        }
     return total, merged
 
 
@@ -250,12 +304,16 @@ def _sum(values: Iterable[Tensor]) -> Tensor:
     return sum(rest, start=first)
 
 
-def _with_sft(result: tuple[Tensor, Metrics], out: Outputs, batch: Batch, options: ImitationOptions) -> tuple[Tensor, Metrics]:
+def _with_sft(
+    result: tuple[Tensor, Metrics], out: Outputs, batch: Batch, options: ImitationOptions
+) -> tuple[Tensor, Metrics]:
     """Loss and metrics with the SFT loss on the best response added."""
     if not options.imitation:
         return result
     assert out.token_logprobs is not None
-    nll, metrics = losses.single.best_response_likelihood(batch.mean_per_response(out.token_logprobs), batch.best, batch.prompt_weight)
+    nll, metrics = losses.single.best_response_likelihood(
+        batch.mean_per_response(out.token_logprobs), batch.best, batch.prompt_weight
+    )
     return result[0] + options.imitation * nll, result[1] | metrics
 
 
@@ -296,13 +354,17 @@ def _with_formula(formula: Formula) -> LossFunction:
 def _pointwise(out: Outputs, batch: Batch, options: PointwiseOptions) -> tuple[Tensor, Metrics]:
     rated = batch.target_ratings
     assert rated is not None
-    result = _over_heads(out, options, lambda rewards, a: losses.single.squared_error(rewards, rated[..., a], batch.response_weight))
+    result = _over_heads(
+        out, options, lambda rewards, a: losses.single.squared_error(rewards, rated[..., a], batch.response_weight)
+    )
     return _with_sft(result, out, batch, options)
 
 
 def _listwise(out: Outputs, batch: Batch, options: ListwiseOptions) -> tuple[Tensor, Metrics]:
     assert out.rewards is not None
-    result = losses.ranking.reward_listwise(out.rewards, batch.preference > 0, batch.prompt_weight, options.mean_over_stages)
+    result = losses.ranking.reward_listwise(
+        out.rewards, batch.preference > 0, batch.prompt_weight, options.mean_over_stages
+    )
     return _with_sft(result, out, batch, options)
 
 

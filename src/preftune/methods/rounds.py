@@ -52,7 +52,9 @@ class BestOptions(RoundOptions):
     k: Positive = Field(1, description="how many of the best responses to each prompt to train on")
     at_least: float | None = Field(None, description="lowest score to train on; null = any")
     only_finished: bool = Field(True, description="ignore responses that were cut off at `max_new_tokens`")
-    objective: dict[str, Any] = Field({}, description="settings of the method that trains on the selected responses (`sft`)")
+    objective: dict[str, Any] = Field(
+        {}, description="settings of the method that trains on the selected responses (`sft`)"
+    )
 
     def select(self, examples: Sequence[Example], seed: int) -> Selected:
         """The `k` best responses to each prompt."""
@@ -61,7 +63,11 @@ class BestOptions(RoundOptions):
 
     def _good_enough(self, example: Example, scores: object) -> Sequence[int]:
         """The responses that the judge itself gave `at_least`."""
-        return [i for i, response in enumerate(example.responses) if self.at_least is None or judged(response) >= self.at_least]
+        return [
+            i
+            for i, response in enumerate(example.responses)
+            if self.at_least is None or judged(response) >= self.at_least
+        ]
 
     def trained_by(self) -> tuple[str, dict[str, Any]]:
         """Supervised fine-tuning."""
@@ -72,7 +78,8 @@ class RaftOptions(BestOptions):
     """What RAFT selects."""
 
     ranking: Literal["local", "global"] = Field(
-        "local", description="local = the `k` best responses to each prompt, global = the best `share` of all responses of the round"
+        "local",
+        description="local = the `k` best responses to each prompt, global = the best `share` of all responses of the round",
     )
     share: float = Field(0.2, gt=0, le=1, description="with `ranking: global`: share of the responses to train on")
     kl: float = Field(0.0, ge=0, description="KL penalty: rank responses by score - kl * log(policy / reference)")
@@ -91,7 +98,11 @@ class RaftOptions(BestOptions):
 
     @model_validator(mode="after")
     def _check(self) -> RaftOptions:
-        refuse(self.ranking == "local" and self.changed("share"), "method.share", "`share` has no effect with `ranking: local`")
+        refuse(
+            self.ranking == "local" and self.changed("share"),
+            "method.share",
+            "`share` has no effect with `ranking: local`",
+        )
         refuse(self.ranking == "global" and self.changed("k"), "method.k", "`k` has no effect with `ranking: global`")
         return self
 
@@ -100,9 +111,12 @@ class RSORoundOptions(RoundOptions):
     """What statistical rejection sampling accepts, and how it makes pairs."""
 
     count: Positive = Field(8, description="responses to accept per prompt")
-    beta: float = Field(0.5, ge=0, description="temperature of the acceptance, exp(score / beta): 0 = only the highest scores")
+    beta: float = Field(
+        0.5, ge=0, description="temperature of the acceptance, exp(score / beta): 0 = only the highest scores"
+    )
     how: Literal["first_round", "tournament", "all", "best_worst"] = Field(
-        "first_round", description="pairs of accepted responses: random pairs (first_round), a tournament, all pairs, or best and worst"
+        "first_round",
+        description="pairs of accepted responses: random pairs (first_round), a tournament, all pairs, or best and worst",
     )
     loss: Literal["rso_hinge_norm", "rso_sigmoid_norm", "dpo", "ipo"] = Field(
         "rso_hinge_norm", description="method that trains on the pairs"
@@ -125,7 +139,9 @@ class RoundsConfig(SamplingRunConfig):
 
     title: ClassVar[str] = "Methods in rounds"
     rounds: Positive = Field(3, description="Rounds of sampling, scoring, selecting and training.")
-    pool: Literal["last", "all"] = Field("last", description="Select from the responses of this round (last), or of all rounds so far.")
+    pool: Literal["last", "all"] = Field(
+        "last", description="Select from the responses of this round (last), or of all rounds so far."
+    )
     start: Literal["last", "first"] = Field(
         "last", description="Start each round from the last round's model, or from the first model again."
     )
@@ -136,7 +152,9 @@ class RoundsConfig(SamplingRunConfig):
     def _check_rounds(self) -> RoundsConfig:
         for name in ("eval_every", "early_stopping", "best_metric", "reference_sync"):
             refuse(
-                getattr(self, name) is not None, name, t("`{name}` has no effect here: a run in rounds is evaluated after each round", name)
+                getattr(self, name) is not None,
+                name,
+                t("`{name}` has no effect here: a run in rounds is evaluated after each round", name),
             )
         weights = self.rollout.vllm.weights
         why = t("`weights: {weights}` has no effect here: each round's model is in a folder", weights)

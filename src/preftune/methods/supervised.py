@@ -61,19 +61,29 @@ def _weighted(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord |
     """The record with weights for its responses, without those of weight 0. Raises UserError for a score that cannot be a weight."""
     scores = record.ratings.get(SCORE, record.ratings.get("overall"))
     if scores is None or not np.isfinite(scores).all():
-        raise UserError("a response has no score to weigh it by", where=record.where, fix="Score all, or set method.weights to none.")
+        raise UserError(
+            "a response has no score to weigh it by",
+            where=record.where,
+            fix="Score all, or set method.weights to none.",
+        )
     if options.weights == "score":
         if scores.min() < 0:
             fix = "Set method.weights to exp_score, or use scores of 0 and more."
             raise UserError(
-                t("a response's score is {score:g}, and a weight cannot be negative", scores.min()), where=record.where, fix=fix
+                t("a response's score is {score:g}, and a weight cannot be negative", scores.min()),
+                where=record.where,
+                fix=fix,
             )
         weights = scores
     else:
         exponents = scores / (options.temperature or 1.0)
         largest = exponents[np.abs(exponents).argmax()]
         if abs(largest) > MAX_EXPONENT:
-            what = t("score / temperature is {largest:g}; beyond {most:g} one response outweighs all others", largest, MAX_EXPONENT)
+            what = t(
+                "score / temperature is {largest:g}; beyond {most:g} one response outweighs all others",
+                largest,
+                MAX_EXPONENT,
+            )
             raise UserError(what, where=record.where, fix="Raise method.temperature.")
         weights = np.exp(exponents)
     kept = np.flatnonzero(weights > 0)

@@ -39,11 +39,17 @@ class KTOOptions(Options):
         description="for records without labels: responses with a higher score are desirable, the others undesirable; "
         "null derives labels from preferences",
     )
-    dead_band: float | None = Field(None, gt=0.0, description="scores within this distance of `threshold` give no label; null is 0")
+    dead_band: float | None = Field(
+        None, gt=0.0, description="scores within this distance of `threshold` give no label; null is 0"
+    )
 
     @model_validator(mode="after")
     def _consistent(self) -> KTOOptions:
-        refuse(self.dead_band is not None and self.threshold is None, "method.dead_band", "`dead_band` has no effect without `threshold`")
+        refuse(
+            self.dead_band is not None and self.threshold is None,
+            "method.dead_band",
+            "`dead_band` has no effect without `threshold`",
+        )
         return self
 
 
@@ -52,7 +58,9 @@ def labels_of(record: TokenizedRecord, options: KTOOptions) -> np.ndarray:
     if record.labels is not None:
         return record.labels
     return (
-        _from_pairs(record.preference) if options.threshold is None else _from_scores(record, options.threshold, options.dead_band or 0.0)
+        _from_pairs(record.preference)
+        if options.threshold is None
+        else _from_scores(record, options.threshold, options.dead_band or 0.0)
     )
 
 
@@ -122,7 +130,9 @@ def mismatched(records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
 def _unjudged(record: TokenizedRecord, responses: tuple[np.ndarray, ...]) -> TokenizedRecord:
     """The record's prompt with these responses, without scores or labels."""
     n = len(responses)
-    return TokenizedRecord(record.id, record.where, record.prompt, responses, (False,) * n, np.full(n, np.nan), np.zeros((n, n)))
+    return TokenizedRecord(
+        record.id, record.where, record.prompt, responses, (False,) * n, np.full(n, np.nan), np.zeros((n, n))
+    )
 
 
 def _log_ratio(out: Outputs, batch: Batch) -> Tensor:
@@ -146,12 +156,16 @@ def _kto(out: Outputs, batch: Batch, options: KTOOptions) -> tuple[Tensor, Metri
     assert out.token_logprobs is not None and out.reference_logprobs is not None
     assert out.survey is not None and batch.labels is not None
     logp, weights = batch.per_response(out.token_logprobs), (options.desirable_weight, options.undesirable_weight)
-    return losses.single.kto(logp, out.reference_logprobs, batch.labels, batch.response_weight, out.survey, options.beta, *weights)
+    return losses.single.kto(
+        logp, out.reference_logprobs, batch.labels, batch.response_weight, out.survey, options.beta, *weights
+    )
 
 
 def _check_threshold(examples: Sequence[Example], options: KTOOptions) -> None:
     if options.threshold is not None and all(any(r.label is not None for r in e.responses) for e in examples):
-        raise UserError("`threshold` has no effect: every record has its own labels", where="method.threshold", fix="Remove it.")
+        raise UserError(
+            "`threshold` has no effect: every record has its own labels", where="method.threshold", fix="Remove it."
+        )
 
 
 def _counts(records: Sequence[TokenizedRecord]) -> tuple[int, int]:
@@ -175,7 +189,9 @@ def balance(records: Sequence[TokenizedRecord], options: KTOOptions) -> str | No
     if 1.0 <= ratio <= 1.5:
         return None
     name = "desirable_weight" if ratio < 1 else "undesirable_weight"
-    value = float(f"{getattr(options, name) * (1.2 / ratio if ratio < 1 else ratio / 1.2):.2g}")  # 1.2 stays inside after rounding
+    value = float(
+        f"{getattr(options, name) * (1.2 / ratio if ratio < 1 else ratio / 1.2):.2g}"
+    )  # 1.2 stays inside after rounding
     line = "{counts}: with their weights the ratio is {ratio:.3g}, outside 1 to 1.5; `method.{name}={value:g}` would balance them."
     return t(line, counts, ratio, name, value)
 

@@ -22,7 +22,9 @@ BASE = "base"
 
 def is_adapter(folder: Path) -> bool:
     """Whether the folder has an adapter and no whole model beside it."""
-    return (folder / CONFIG).is_file() and not any((*folder.glob("model*.safetensors"), *folder.glob("pytorch_model*.bin")))
+    return (folder / CONFIG).is_file() and not any(
+        (*folder.glob("model*.safetensors"), *folder.glob("pytorch_model*.bin"))
+    )
 
 
 def _setting(folder: Path, key: str) -> Any:
@@ -39,7 +41,9 @@ def base_name(folder: Path) -> str:
     name = _setting(folder, "base_model_name_or_path")
     if not isinstance(name, str) or not name:
         what = "the adapter names no base model"
-        raise UserError(what, where=str(folder / CONFIG), fix="Set `base_model_name_or_path` to the model that it was trained on.")
+        raise UserError(
+            what, where=str(folder / CONFIG), fix="Set `base_model_name_or_path` to the model that it was trained on."
+        )
     own = folder / BASE
     beside = own if own.is_dir() else folder / Path(name).expanduser()
     if beside.resolve() == folder.resolve():
@@ -64,7 +68,9 @@ def require_weights(folder: Path) -> None:
         return
     if (folder / "adapter_model.bin").is_file():
         what = "the adapter's weights are a pickle (adapter_model.bin), and reading one can run code"
-        raise UserError(what, where=str(folder), fix="Save it again with peft's `save_pretrained`, which writes safetensors.")
+        raise UserError(
+            what, where=str(folder), fix="Save it again with peft's `save_pretrained`, which writes safetensors."
+        )
     raise UserError(t("the adapter's folder has no {file}", WEIGHTS), where=str(folder))
 
 
@@ -75,7 +81,9 @@ def head(folder: Path) -> tuple[str, int]:
         if module in {"score", "classifier"} and len(shape) == 2:
             return module, shape[0]
     fix = "Train it with `modules_to_save` naming the head."
-    raise UserError("this reward model's adapter has no score head, and neither has its base", where=str(folder), fix=fix)
+    raise UserError(
+        "this reward model's adapter has no score head, and neither has its base", where=str(folder), fix=fix
+    )
 
 
 def merge(model: Any, folder: Path) -> Any:
@@ -88,11 +96,21 @@ def merge(model: Any, folder: Path) -> Any:
         with warnings.catch_warnings(action="ignore"):  # of missing keys, which are errors here
             adapted = peft.PeftModel.from_pretrained(model, str(folder))
         if not hasattr(adapted, "merge_and_unload") or not hasattr(adapted.base_model, "merge_adapter"):
-            raise UserError(t("an adapter of type {kind} cannot be merged into weights", _setting(folder, "peft_type")), where=str(folder))
-        saved, wanted = set(shapes(folder / WEIGHTS)), set(peft.get_peft_model_state_dict(adapted, save_embedding_layers=False))
+            raise UserError(
+                t("an adapter of type {kind} cannot be merged into weights", _setting(folder, "peft_type")),
+                where=str(folder),
+            )
+        saved, wanted = (
+            set(shapes(folder / WEIGHTS)),
+            set(peft.get_peft_model_state_dict(adapted, save_embedding_layers=False)),
+        )
         wrong = sorted(saved - wanted - set(adapted.state_dict())) + sorted(wanted - saved)
         if wrong:
-            what = t("the adapter does not fit its base model: {n} tensors do not match, for instance {wrong}", len(wrong), wrong[0])
+            what = t(
+                "the adapter does not fit its base model: {n} tensors do not match, for instance {wrong}",
+                len(wrong),
+                wrong[0],
+            )
             raise UserError(what, where=str(folder), fix="Check `base_model_name_or_path` in its adapter_config.json.")
         untie(adapted.get_base_model())
         return adapted.merge_and_unload().requires_grad_(True)  # peft had frozen it

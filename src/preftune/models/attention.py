@@ -40,7 +40,15 @@ class PackedPlan:
         self._block_masks: dict[int | None, Any] = {}
 
     def attend(
-        self, q: Tensor, k: Tensor, v: Tensor, *, window: int | None, scaling: float, softcap: float | None, sinks: Tensor | None
+        self,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        *,
+        window: int | None,
+        scaling: float,
+        softcap: float | None,
+        sinks: Tensor | None,
     ) -> Tensor:
         """[H, T, d] queries over [Hkv, T, d] keys of the row, to [H, T, d]; called once a layer."""
         if q.device.type in GPUS:
@@ -77,7 +85,15 @@ class SplitPlan:
     group: SequenceGroup
 
     def attend(
-        self, q: Tensor, k: Tensor, v: Tensor, *, window: int | None, scaling: float, softcap: float | None, sinks: Tensor | None
+        self,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        *,
+        window: int | None,
+        scaling: float,
+        softcap: float | None,
+        sinks: Tensor | None,
     ) -> Tensor:
         """What the whole plan gives, from and for this process's tokens."""
         heads, tokens, processes = len(q), self.plan.layout.tokens, self.group.size
@@ -87,7 +103,9 @@ class SplitPlan:
         k, v = (x.repeat_interleave(times, 0) if times > 1 else x for x in (k, v))
         q, k, v = (self.group.exchange(x.to(v.dtype), 0, 1, tokens) for x in (q, k, v))
         sinks = None if sinks is None else self.group.own(sinks)
-        return self.group.exchange(self.plan.attend(q, k, v, window=window, scaling=scaling, softcap=softcap, sinks=sinks), 1, 0, heads)
+        return self.group.exchange(
+            self.plan.attend(q, k, v, window=window, scaling=scaling, softcap=softcap, sinks=sinks), 1, 0, heads
+        )
 
 
 def _row_coordinates(layout: Layout, device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
@@ -115,7 +133,9 @@ def visible_blocks(layout: Layout, window: int | None) -> tuple[np.ndarray, np.n
     rest of its prompt and in its response.
     """
     shared, ranges, at = layout.shared, [], layout.shared
-    parts = [(0, shared, [(0, 0, shared)])] if shared else []  # first position, tokens, and (place, first position, tokens) of the keys
+    parts = (
+        [(0, shared, [(0, 0, shared)])] if shared else []
+    )  # first position, tokens, and (place, first position, tokens) of the keys
     for prompt, responses in layout.records:
         own = [(0, 0, shared), (at, shared, prompt - shared)]
         parts.append((shared, prompt - shared, own))
@@ -126,14 +146,19 @@ def visible_blocks(layout: Layout, window: int | None) -> tuple[np.ndarray, np.n
     for start, tokens, keys in parts:
         position = np.arange(start, start + tokens)
         first = np.maximum(position - (window or at) + 1, 0)
-        of = [(place + np.clip(first - begin, 0, size), place + np.clip(position + 1 - begin, 0, size)) for place, begin, size in keys]
+        of = [
+            (place + np.clip(first - begin, 0, size), place + np.clip(position + 1 - begin, 0, size))
+            for place, begin, size in keys
+        ]
         ranges.append(np.stack([np.stack(one) for one in of + [(position * 0,) * 2] * (3 - len(of))]))
     starts, ends = np.concatenate(ranges, 2).transpose(1, 0, 2)
     count = -(-at // BLOCK)
     seen = np.zeros((count, count), dtype=np.int64)
     for row in range(count):
         rows, edges = slice(row * BLOCK, (row + 1) * BLOCK), count * BLOCK + 1
-        change = np.bincount(starts[:, rows].ravel(), minlength=edges) - np.bincount(ends[:, rows].ravel(), minlength=edges)
+        change = np.bincount(starts[:, rows].ravel(), minlength=edges) - np.bincount(
+            ends[:, rows].ravel(), minlength=edges
+        )
         seen[row] = change.cumsum()[:-1].reshape(count, BLOCK).sum(1)
     whole = seen == BLOCK**2
     in_part = (seen > 0) & ~whole
@@ -143,22 +168,35 @@ def visible_blocks(layout: Layout, window: int | None) -> tuple[np.ndarray, np.n
 
 def _example(dtype: torch.dtype) -> tuple[Any, ...]:
     layout = Layout(((11, (5, 8)), (70, (3,))), 8)
-    q, k, v = (torch.randn(heads, layout.shared + sum(layout.own), 16, dtype=dtype).requires_grad_() for heads in (4, 2, 2))
+    q, k, v = (
+        torch.randn(heads, layout.shared + sum(layout.own), 16, dtype=dtype).requires_grad_() for heads in (4, 2, 2)
+    )
     return q, k, v, layout, 40, 0.25, None, None
 
 
 @faster("attention", _example)
 def attention(
-    q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: int | None, scaling: float, softcap: float | None, sinks: Tensor | None
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    layout: Layout,
+    window: int | None,
+    scaling: float,
+    softcap: float | None,
+    sinks: Tensor | None,
 ) -> Tensor:
     """[H, T, d] attention of queries [H, T, d] over keys and values [Hkv, T, d], prompt by prompt and response by response."""
     q, k, v = (layout.spread(x.to(v.dtype), 1) for x in (q, k, v))
     out = []
-    for (prompt, responses), *parts in zip(layout.records, *(x.split(layout.lengths, 1) for x in (q, k, v)), strict=True):
+    for (prompt, responses), *parts in zip(
+        layout.records, *(x.split(layout.lengths, 1) for x in (q, k, v)), strict=True
+    ):
         (q0, *qs), (k0, *ks), (v0, *vs) = (x.split((prompt, *responses), 1) for x in parts)
         out.append(_causal_attention(q0, k0, v0, window, scaling, softcap, sinks))
         for a, b, c in zip(qs, ks, vs, strict=True):
-            out.append(_causal_attention(a, torch.cat((k0, b), 1), torch.cat((v0, c), 1), window, scaling, softcap, sinks))
+            out.append(
+                _causal_attention(a, torch.cat((k0, b), 1), torch.cat((v0, c), 1), window, scaling, softcap, sinks)
+            )
     return layout.gathered(torch.cat(out, 1), 1)
 
 
@@ -170,7 +208,9 @@ def _causal_attention(
     distance = position[k.shape[1] - q.shape[1] :, None] - position
     seen = (distance >= 0) & (distance < (window or 2**40))
     if softcap is None and sinks is None:
-        return F.scaled_dot_product_attention(q[None], k[None], v[None], attn_mask=seen, scale=scaling, enable_gqa=len(q) != len(k))[0]
+        return F.scaled_dot_product_attention(
+            q[None], k[None], v[None], attn_mask=seen, scale=scaling, enable_gqa=len(q) != len(k)
+        )[0]
     k, v = (x.repeat_interleave(len(q) // len(k), 0) for x in (k, v))
     scores = torch.matmul(q * scaling, k.mT)
     if softcap is not None:
@@ -214,12 +254,26 @@ def _flex_attention(
 
     on_gpu = q.device.type in GPUS
     attend = fused_attention() if on_gpu else flex.flex_attention
-    q, k = q.to(v.dtype), k.to(v.dtype)  # under autocast rotary embedding makes them fp32, and the kernel would be too: 12 times slower
+    q, k = (
+        q.to(v.dtype),
+        k.to(v.dtype),
+    )  # under autocast rotary embedding makes them fp32, and the kernel would be too: 12 times slower
     modify = None if softcap is None else _soft_cap(softcap)
-    options: dict[str, Any] = {"kernel_options": kernel_options(q.shape[-1], _shared_memory(q.device)) if on_gpu else None}
+    options: dict[str, Any] = {
+        "kernel_options": kernel_options(q.shape[-1], _shared_memory(q.device)) if on_gpu else None
+    }
     if sinks is not None:
         options["return_aux"] = flex.AuxRequest(lse=True)
-    made = attend(q[None], k[None], v[None], modify, plan.block_mask(window, q.device), scaling, q.shape[0] != k.shape[0], **options)
+    made = attend(
+        q[None],
+        k[None],
+        v[None],
+        modify,
+        plan.block_mask(window, q.device),
+        scaling,
+        q.shape[0] != k.shape[0],
+        **options,
+    )
     if sinks is None:
         return made[0]
     out, aux = made  # a sink is one more key without a value: it takes its share of the weights
@@ -233,7 +287,9 @@ def kernel_options(width: int, shared_memory: int) -> dict[str, int] | None:
     """
     if width <= 64 or shared_memory >= 160 * 1024:
         return None
-    blocks = {"fwd_BLOCK_N": 32, **{f"bwd_BLOCK_{side}": 32 for side in ("M1", "N1", "M2", "N2")}} if width > 128 else {}
+    blocks = (
+        {"fwd_BLOCK_N": 32, **{f"bwd_BLOCK_{side}": 32 for side in ("M1", "N1", "M2", "N2")}} if width > 128 else {}
+    )
     return {"fwd_num_stages": 2, **blocks}
 
 
@@ -248,7 +304,15 @@ class Plan(Protocol):
     """What a packed row's attention is to do; one call of the model is one plan."""
 
     def attend(
-        self, q: Tensor, k: Tensor, v: Tensor, *, window: int | None, scaling: float, softcap: float | None, sinks: Tensor | None
+        self,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        *,
+        window: int | None,
+        scaling: float,
+        softcap: float | None,
+        sinks: Tensor | None,
     ) -> Tensor: ...
 
 
@@ -268,7 +332,9 @@ def packed_attention(
 ) -> tuple[Tensor, None]:
     """Attention of one packed row: [1, H, T, d] queries over [1, Hkv, T, d] keys, to [1, T, H, d]. Called by transformers."""
     if packed_plan is None:
-        raise ValueError("packed attention was called without its plan: the model does not pass keyword arguments on to its attention")
+        raise ValueError(
+            "packed attention was called without its plan: the model does not pass keyword arguments on to its attention"
+        )
     unknown = [name for name in _REFUSED if options.get(name) is not None]
     if unknown:
         raise ValueError(f"packed attention cannot honour {', '.join(unknown)}")
@@ -277,7 +343,9 @@ def packed_attention(
     elif attention_mask is not None:
         raise ValueError("the model adds a mask of its own to the attention scores")
     scaling = query.shape[-1] ** -0.5 if scaling is None else scaling
-    out = packed_plan.attend(query[0], key[0], value[0], window=sliding_window, scaling=scaling, softcap=softcap, sinks=s_aux)
+    out = packed_plan.attend(
+        query[0], key[0], value[0], window=sliding_window, scaling=scaling, softcap=softcap, sinks=s_aux
+    )
     return out.transpose(0, 1).unsqueeze(0), None
 
 

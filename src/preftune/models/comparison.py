@@ -38,7 +38,9 @@ class Predictions:
         return cls.of_states(model, model.states(batch), batch, swapped)
 
     @classmethod
-    def of_states(cls, model: LanguageModel, states: Tensor, batch: Batch, swapped: tuple[int, int] | None = None) -> Predictions:
+    def of_states(
+        cls, model: LanguageModel, states: Tensor, batch: Batch, swapped: tuple[int, int] | None = None
+    ) -> Predictions:
         """The same from the [T, D] hidden states of `batch.predicting`."""
         weight, options = language_head(model.backbone)
         options["scale"] /= batch.temperature
@@ -53,7 +55,9 @@ class Predictions:
         if self.swapped is not None:
             logits = logits.clone()
             logits[:, list(self.swapped)] = logits[:, list(reversed(self.swapped))]
-        return torch.log_softmax(logits.to(torch.promote_types(logits.dtype, torch.float32)) * self.options["scale"], -1)
+        return torch.log_softmax(
+            logits.to(torch.promote_types(logits.dtype, torch.float32)) * self.options["scale"], -1
+        )
 
 
 @dataclass(frozen=True)
@@ -91,7 +95,16 @@ def compare(student: Predictions, targets: Tensor, teacher: Predictions | TopTok
         parts = [_compare(student, targets, teacher, mix, slice(at, at + rows)) for at in range(0, len(targets), rows)]
     else:
         parts = [
-            checkpoint(_compare, student, targets, teacher, mix, slice(at, at + rows), use_reentrant=False, preserve_rng_state=False)
+            checkpoint(
+                _compare,
+                student,
+                targets,
+                teacher,
+                mix,
+                slice(at, at + rows),
+                use_reentrant=False,
+                preserve_rng_state=False,
+            )
             for at in range(0, len(targets), rows)
         ]
     joined = [None if each[0] is None else torch.cat(each) for each in zip(*parts, strict=True)]
@@ -133,5 +146,8 @@ def top_tokens(predictions: Predictions, k: int, vocabulary: int) -> TopTokens:
     """The `k` likeliest tokens at each place, of the student's `vocabulary`."""
     rows = max(1, CHUNK_BYTES // (4 * len(predictions.weight)))
     size = min(vocabulary, len(predictions.weight))
-    parts = [predictions.logprobs(slice(at, at + rows), size).topk(min(k, size)) for at in range(0, len(predictions.hidden), rows)]
+    parts = [
+        predictions.logprobs(slice(at, at + rows), size).topk(min(k, size))
+        for at in range(0, len(predictions.hidden), rows)
+    ]
     return TopTokens(torch.cat([part.indices for part in parts]), torch.cat([part.values for part in parts]))

@@ -70,7 +70,9 @@ def norm(x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype | None = None
 def norm_around_one(x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype | None = None) -> Tensor:
     """RMSNorm as Gemma has it, whose weights are differences from 1."""
     wide = x.float()
-    return (wide * torch.rsqrt(wide.square().mean(-1, keepdim=True) + eps) * (1.0 + weight.float())).to(dtype or x.dtype)
+    return (wide * torch.rsqrt(wide.square().mean(-1, keepdim=True) + eps) * (1.0 + weight.float())).to(
+        dtype or x.dtype
+    )
 
 
 def _norm_for_products(formula: Callable[..., Tensor], module: nn.Module, x: Tensor) -> Tensor:
@@ -155,7 +157,9 @@ def _norms_before_products(model: nn.Module) -> Iterator[Any]:
 
 def _rotates(function: Any) -> bool:
     """Whether a function gives the numbers of `rotate`, also for heads that are rotated in part, if it takes them."""
-    if function in (None, rotate) or list(inspect.signature(function).parameters) != list(inspect.signature(rotate).parameters):
+    if function in (None, rotate) or list(inspect.signature(function).parameters) != list(
+        inspect.signature(rotate).parameters
+    ):
         return False
     q, k = torch.linspace(-3, 3, 4 * WIDTH).view(1, 2, 2, WIDTH), torch.linspace(2, -1, 2 * WIDTH).view(1, 1, 2, WIDTH)
     cos, sin = q[:, 0].cos(), q[:, 0].sin()
@@ -165,7 +169,10 @@ def _rotates(function: Any) -> bool:
             theirs = function(q, k, *part)
         except (RuntimeError, TypeError, ValueError):
             return width < WIDTH
-        if not all(a.shape == b.shape and torch.allclose(a, b, atol=1e-6) for a, b in zip(theirs, rotate(q, k, *part), strict=True)):
+        if not all(
+            a.shape == b.shape and torch.allclose(a, b, atol=1e-6)
+            for a, b in zip(theirs, rotate(q, k, *part), strict=True)
+        ):
             return False
     return True
 
@@ -249,7 +256,9 @@ def _form(module: nn.Module, norms: Sequence[Formula], gates: Sequence[Formula])
         else:
             small._modules = module._modules | {name: nn.Linear(WIDTH, WIDTH) for name in projections}
         x = torch.linspace(-3, 3, 4 * WIDTH).view(4, WIDTH)
-        for form in (partial(_norm, norm) for norm in norms) if is_norm else (partial(_feed_forward, gate) for gate in gates):
+        for form in (
+            (partial(_norm, norm) for norm in norms) if is_norm else (partial(_feed_forward, gate) for gate in gates)
+        ):
             try:
                 if torch.allclose(form(small, x), type(module).forward(small, x), atol=1e-6, rtol=1e-5):
                     return form

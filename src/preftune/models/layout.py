@@ -103,7 +103,11 @@ def choose_layout(model: LanguageModel | RewardModel, *, backward: bool = False)
             gap = layout_gap(model, tokenized)
             if backward:
                 gap = max(gap, gradient_gap(model, tokenized))
-            reason = t("packed and padded rows differ by {gap:.1e}", gap) if not gap < TOLERANCE[model.backbone.compute] else None
+            reason = (
+                t("packed and padded rows differ by {gap:.1e}", gap)
+                if not gap < TOLERANCE[model.backbone.compute]
+                else None
+            )
         except Exception as error:  # whatever an unknown architecture raises, padded rows still work
             reason = f"{type(error).__name__}: {str(error).splitlines()[0][:120]}{missing_compiler(str(error))}"
         if reason:

@@ -42,7 +42,10 @@ def chunked_logprobs(
     rows = max(1, (CHUNK_BYTES if hidden.device.type == "cpu" else GPU_CHUNK_BYTES) // (4 * len(weight)))
     chunks = zip(hidden.split(rows), targets.split(rows), strict=True)
     cast = weight.detach().to(compute)  # once, and not for each chunk in each direction
-    made = [checkpoint(_logprobs, h, weight, t, *options, cast, use_reentrant=False, preserve_rng_state=False) for h, t in chunks]
+    made = [
+        checkpoint(_logprobs, h, weight, t, *options, cast, use_reentrant=False, preserve_rng_state=False)
+        for h, t in chunks
+    ]
     return tuple(torch.cat(part) for part in zip(*made, strict=True))
 
 
@@ -58,7 +61,11 @@ def _logprobs(
     cast: Tensor | None = None,
 ) -> tuple[Tensor, ...]:
     hidden = hidden.to(compute)
-    products = hidden @ weight.to(compute).T if cast is None or weight.dtype == compute else _Products.apply(hidden, weight, cast)
+    products = (
+        hidden @ weight.to(compute).T
+        if cast is None or weight.dtype == compute
+        else _Products.apply(hidden, weight, cast)
+    )
     return token_logprobs(finish_logits(products, bias, softcap), targets, scale, with_entropy)
 
 

@@ -51,7 +51,9 @@ def merged_one_by_one(model: Any, dtype: torch.dtype, *, adapted: bool = True) -
         elif name in packed:
             made[name] = partial(_in, dtype, partial(plain_weight, packed[name]))
         elif name.partition(".lora_")[0] not in layers and f"{name.partition('.weight.')[0]}.weight" not in packed:
-            made[f"{layer}.{part}" if inside else name] = partial(_in, dtype if layers and value.dtype in _HALF else None, value.detach)
+            made[f"{layer}.{part}" if inside else name] = partial(
+                _in, dtype if layers and value.dtype in _HALF else None, value.detach
+            )
     return made
 
 
@@ -93,7 +95,9 @@ def _forward(layer: Any, x: Tensor) -> Tensor:
     for name in () if layer.merged else layer.active_adapters:
         a, b = layer.lora_A[name], layer.lora_B[name]
         if layer.adapter_is_off:
-            result = result.to(torch.promote_types(b.weight.dtype, torch.float32))  # a new adapter must give the same bits as none
+            result = result.to(
+                torch.promote_types(b.weight.dtype, torch.float32)
+            )  # a new adapter must give the same bits as none
         else:
             result = scaled_sum(result, b(a(layer.lora_dropout[name](x))), layer.scaling[name])
     return result
@@ -103,14 +107,26 @@ class Adapter:
     """A LoRA adapter on a transformers model, which is changed in place. `notices` are lines for the user."""
 
     def __init__(
-        self, model: Any, *, rank: int, alpha: float, dropout: float, targets: str | tuple[str, ...], rslora: bool = False
+        self,
+        model: Any,
+        *,
+        rank: int,
+        alpha: float,
+        dropout: float,
+        targets: str | tuple[str, ...],
+        rslora: bool = False,
     ) -> None:
         peft = import_package("peft")
         self.notices: list[str] = []
         wanted = targets if isinstance(targets, str) else list(targets)
         options: dict[str, Any] = {
-            "r": rank, "lora_alpha": alpha, "use_rslora": rslora, "lora_dropout": dropout, "target_modules": wanted, "bias": "none",
-        }  # fmt: skip
+            "r": rank,
+            "lora_alpha": alpha,
+            "use_rslora": rslora,
+            "lora_dropout": dropout,
+            "target_modules": wanted,
+            "bias": "none",
+        }
         if hasattr(model, "prepare_inputs_for_generation"):
             options |= {"task_type": "CAUSAL_LM", "exclude_modules": _not_for_text(model)}
         else:
@@ -121,9 +137,13 @@ class Adapter:
             with warnings.catch_warnings(action="ignore"):  # what peft still calls by its old name in transformers
                 self.peft = peft.get_peft_model(model, config)
         except ValueError as error:
-            names = sorted({name.rpartition(".")[2] for name, module in model.named_modules() if isinstance(module, nn.Linear)})
+            names = sorted(
+                {name.rpartition(".")[2] for name, module in model.named_modules() if isinstance(module, nn.Linear)}
+            )
             raise UserError(
-                t("no layer matches {targets}", targets), where="lora.targets", fix=t("Layers are {names}.", ", ".join(names))
+                t("no layer matches {targets}", targets),
+                where="lora.targets",
+                fix=t("Layers are {names}.", ", ".join(names)),
             ) from error
         untie(model)
         self.layers = list(_layers(model).values())
@@ -144,9 +164,14 @@ class Adapter:
         except ValueError:  # some layers of the experts are named and some are not
             config.target_parameters = targets
         if config.target_parameters and not isinstance(targets, str):
-            what = t("{targets}: some of these layers are in the experts of this model, which get no adapter", ", ".join(targets))
+            what = t(
+                "{targets}: some of these layers are in the experts of this model, which get no adapter",
+                ", ".join(targets),
+            )
             raise UserError(
-                what, where="lora.targets", fix="Name those of the attention, such as q_proj and v_proj, or leave lora.targets out."
+                what,
+                where="lora.targets",
+                fix="Name those of the attention, such as q_proj and v_proj, or leave lora.targets out.",
             )
         config.target_parameters, config.rank_pattern, config.alpha_pattern = None, {}, {}
         self.notices.append("The experts of this model stay as they are: LoRA trains its other linear layers.")
@@ -181,11 +206,15 @@ class Adapter:
             shutil.copytree(base, path / BASE, copy_function=_link)
         else:  # peft looks for a relative path in the working directory
             config.base_model_name_or_path = str(base.resolve()) if base.exists() else model.name_or_path
-        self.peft.save_pretrained(str(path), save_embedding_layers=False)  # never trained, and to ask would mean asking the Hub
+        self.peft.save_pretrained(
+            str(path), save_embedding_layers=False
+        )  # never trained, and to ask would mean asking the Hub
         if head is None:
             return
         name = (
-            "score" if hasattr(self.peft.base_model.model, "prepare_inputs_for_generation") else score_head(self.peft.base_model.model)[0]
+            "score"
+            if hasattr(self.peft.base_model.model, "prepare_inputs_for_generation")
+            else score_head(self.peft.base_model.model)[0]
         )
         weights, config = path / "adapter_model.safetensors", path / "adapter_config.json"
         tensors = {f"base_model.model.{name}.{key}": value.detach().cpu() for key, value in head.named_parameters()}
@@ -217,7 +246,9 @@ def quantise(model: nn.Module, compute: torch.dtype, heads: tuple[nn.Module | No
     layers = [(name, layer) for name, layer in model.named_modules() if type(layer) is nn.Linear and layer not in heads]
     for name, layer in layers:
         with torch.device("meta"):
-            packed: Any = nn4.Linear4bit(layer.in_features, layer.out_features, layer.bias is not None, compute, quant_type="nf4")
+            packed: Any = nn4.Linear4bit(
+                layer.in_features, layer.out_features, layer.bias is not None, compute, quant_type="nf4"
+            )
         packed.weight = nn4.Params4bit(layer.weight.data, requires_grad=False, quant_type="nf4", module=packed)
         packed.bias = layer.bias
         packed.support_avx512bf16_for_cpu = False  # it would pack the weights again, in a form that cannot train

@@ -87,7 +87,11 @@ def open_reward_model(
             _require_same_heads(source, reward.scoring, scoring)
             reward.scoring = scoring
     elif new_head is None:
-        raise UserError("this is no reward model: it has no score head", where=source.name, fix="Train one with `preftune train reward`.")
+        raise UserError(
+            "this is no reward model: it has no score head",
+            where=source.name,
+            fix="Train one with `preftune train reward`.",
+        )
     else:
         inner = load_causal_lm(source, frozen_in=compute if frozen or lora is not None else None)
         output = inner.get_output_embeddings()
@@ -101,7 +105,9 @@ def open_reward_model(
             line = "transformers has no reward models of type {type}: only Preftune can load the one that is saved."
             reward.backbone.notices.append(t(line, inner.config.model_type))
     if frozen:  # in less memory where that rounds nothing
-        freeze(reward.hf, compute if getattr(reward.hf, "preftune_dtype", None) == compute else torch.float32, reward.head)
+        freeze(
+            reward.hf, compute if getattr(reward.hf, "preftune_dtype", None) == compute else torch.float32, reward.head
+        )
         reward.head.requires_grad_(True)
     _prepare(reward, device, lora, recompute_activations)
     return reward
@@ -111,7 +117,9 @@ def _source(model: str | ModelSource) -> ModelSource:
     return locate(model) if isinstance(model, str) else model
 
 
-def _prepare(model: LanguageModel | RewardModel, device: torch.device | str, lora: LoraConfig | None, recompute_activations: bool) -> None:
+def _prepare(
+    model: LanguageModel | RewardModel, device: torch.device | str, lora: LoraConfig | None, recompute_activations: bool
+) -> None:
     if lora is not None:  # before the model is moved: in fp32 the GPU may have no room for it
         head, compute = model.head if isinstance(model, RewardModel) else None, model.backbone.compute
         if lora.base == "nf4":
@@ -147,7 +155,13 @@ def _recompute_activations(model: LanguageModel | RewardModel) -> None:
 
 
 def open_empty(
-    architecture: Any, *, reward: bool, compute: torch.dtype, lora: LoraConfig | None, recompute_activations: bool, frozen: bool = False
+    architecture: Any,
+    *,
+    reward: bool,
+    compute: torch.dtype,
+    lora: LoraConfig | None,
+    recompute_activations: bool,
+    frozen: bool = False,
 ) -> tuple[LanguageModel | RewardModel, list[int]]:
     """A model to train, with the shapes of a transformers config but without data, and the sizes of its linear layers.
 
@@ -155,7 +169,9 @@ def open_empty(
     """
     without_dropout(architecture)
     with torch.device("meta"):
-        inner = language_model_class(architecture).from_config(architecture, attn_implementation=NAME, dtype=torch.float32)
+        inner = language_model_class(architecture).from_config(
+            architecture, attn_implementation=NAME, dtype=torch.float32
+        )
         model = RewardModel(inner, compute=compute) if reward else LanguageModel(inner, compute=compute)
     if reward and (output := inner.get_output_embeddings()).weight is not inner.get_input_embeddings().weight:
         output.requires_grad_(False)
@@ -191,7 +207,11 @@ def _require_same_heads(source: ModelSource, saved: Scoring, wanted: Scoring) ->
         return
     names = lambda scoring: ", ".join(scoring.attributes) or "one reward without a name"
     raise UserError(
-        t("the reward model to start from has heads for {saved}, and method.attributes asks for {wanted}", names(saved), names(wanted)),
+        t(
+            "the reward model to start from has heads for {saved}, and method.attributes asks for {wanted}",
+            names(saved),
+            names(wanted),
+        ),
         where=source.name,
         fix="Name its attributes in its order, or start from the language model.",
     )

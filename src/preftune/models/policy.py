@@ -54,7 +54,9 @@ class Backbone(nn.Module):
         config = self.hf.config.get_text_config()
         own = "eager" if getattr(config, "attn_logit_softcapping", None) or not self.hf._supports_sdpa else "sdpa"
         wanted = PACKED if packed else own
-        parts = {name: wanted if getattr(self.hf.config, name) is config else own for name in self.hf.config.sub_configs}
+        parts = {
+            name: wanted if getattr(self.hf.config, name) is config else own for name in self.hf.config.sub_configs
+        }
         if parts:  # what reads images does not read the row
             self.hf.set_attn_implementation({"": wanted, **parts})
         elif self.hf.config._attn_implementation != wanted:
@@ -67,7 +69,9 @@ class Backbone(nn.Module):
     @property
     def decoder(self) -> Any:
         """The transformers model without its head."""
-        return self.hf.model if self.hf.base_model is self.hf else self.hf.base_model  # Llama 4 names its decoder otherwise
+        return (
+            self.hf.model if self.hf.base_model is self.hf else self.hf.base_model
+        )  # Llama 4 names its decoder otherwise
 
     @contextlib.contextmanager
     def precision(self) -> Iterator[None]:
@@ -83,7 +87,9 @@ class Backbone(nn.Module):
     def unrounded(self) -> Iterator[None]:
         """For a while products are fp32. A frozen weight in bf16 is cast for its own product: all at once could need too much memory."""
         before, self.compute = self.compute, torch.float32
-        half: list[Any] = [layer for layer in self.hf.modules() if type(layer) is nn.Linear and layer.weight.dtype != torch.float32]
+        half: list[Any] = [
+            layer for layer in self.hf.modules() if type(layer) is nn.Linear and layer.weight.dtype != torch.float32
+        ]
         for layer in half:
             layer.forward = functools.partial(_in_fp32, layer)
         try:
@@ -109,7 +115,12 @@ class Backbone(nn.Module):
     def require_positions(self, tokens: int, where: str = "") -> None:
         """Raise UserError if the model cannot read a sequence of so many tokens."""
         if self.max_positions is not None and tokens > self.max_positions:
-            what = t("a record has {tokens} tokens, and {kind} can read {most}", tokens, type(self.hf).__name__, self.max_positions)
+            what = t(
+                "a record has {tokens} tokens, and {kind} can read {most}",
+                tokens,
+                type(self.hf).__name__,
+                self.max_positions,
+            )
             raise UserError(what, where=where, fix=t("Set max_length to {most} or less.", self.max_positions))
 
     def _long_ones_apart(self, batch: Batch, limit: int) -> Tensor:
@@ -150,7 +161,9 @@ class Backbone(nn.Module):
             places = {"position_ids": positions} if self._takes_positions else {}
             if images is not None:
                 times = [len(responses) for _, responses in batch.layout.records]
-                places |= self.seen(ids, images, times) | {"position_ids": self.image_positions(ids, mask, images, times)}
+                places |= self.seen(ids, images, times) | {
+                    "position_ids": self.image_positions(ids, mask, images, times)
+                }
             states = decoder(input_ids=ids, attention_mask=mask, use_cache=False, **places)
             return states.last_hidden_state.flatten(0, 1)[index]
 
@@ -165,7 +178,9 @@ class Backbone(nn.Module):
             return torch.arange(ids.shape[1], device=ids.device).expand_as(ids)
         takes = inspect.signature(self.decoder.get_rope_index).parameters
         kinds = {"mm_token_type_ids": torch.isin(ids, images.token_ids).long()} if "mm_token_type_ids" in takes else {}
-        positions, _ = self.decoder.get_rope_index(ids, attention_mask=mask, **kinds, **images.joined(times, list(takes)))
+        positions, _ = self.decoder.get_rope_index(
+            ids, attention_mask=mask, **kinds, **images.joined(times, list(takes))
+        )
         return positions
 
     def _positions(self, batch: Batch, images: BatchImages) -> Tensor:
@@ -245,7 +260,11 @@ def token_logprobs_and_entropy(backbone: Backbone, states: Tensor, batch: Batch)
 def _of_tokens(backbone: Backbone, states: Tensor, batch: Batch, with_entropy: bool = False) -> tuple[Tensor, ...]:
     weight, options = language_head(backbone)
     options["scale"] /= batch.temperature
-    places, targets, group = batch.predict, batch.targets, batch.sequence and batch.sequence.dividing(len(batch.targets))
+    places, targets, group = (
+        batch.predict,
+        batch.targets,
+        batch.sequence and batch.sequence.dividing(len(batch.targets)),
+    )
     if group is not None:
         places, targets = group.own(places), group.own(targets)
     made = chunked_logprobs(states.index_select(0, places), weight, targets, **options, with_entropy=with_entropy)
@@ -260,7 +279,12 @@ def language_head(backbone: Backbone) -> tuple[Tensor, dict[str, Any]]:
         divisor = getattr(config, "logits_scaling", None)
         scale = 1.0 / divisor if divisor else 1.0
     softcap = getattr(config, "final_logit_softcapping", None)
-    return adapted_weight(head), {"bias": getattr(head, "bias", None), "scale": scale, "softcap": softcap, "compute": backbone.compute}
+    return adapted_weight(head), {
+        "bias": getattr(head, "bias", None),
+        "scale": scale,
+        "softcap": softcap,
+        "compute": backbone.compute,
+    }
 
 
 class RewardModel(_WithBackbone):
@@ -299,7 +323,11 @@ class RewardModel(_WithBackbone):
         """
         if self.scoring.steps:
             right = self.token_scores(batch).sigmoid().cpu()  # the product is in float64, which not every GPU has
-            scores = over_steps(right, batch.response.cpu(), batch.present.numel(), self.scoring.steps).float().to(batch.present.device)
+            scores = (
+                over_steps(right, batch.response.cpu(), batch.present.numel(), self.scoring.steps)
+                .float()
+                .to(batch.present.device)
+            )
             return scores.view(batch.present.shape) * batch.present
         combined = self.scoring.combine(self(batch), None if flagged is None else flagged[:, None])
         return self.scoring.final(combined).masked_fill(~batch.present, 0.0)
@@ -341,4 +369,6 @@ def freeze(model: Any, compute: torch.dtype, head: nn.Linear | None = None) -> N
             linear.add(id(layer.weight))
     for parameter in model.parameters():
         if id(parameter) not in linear and not hasattr(parameter, "quant_type"):  # those are packed later
-            parameter.data = parameter.data.to(torch.float32, copy=True)  # else the file that it was read from would stay in memory
+            parameter.data = parameter.data.to(
+                torch.float32, copy=True
+            )  # else the file that it was read from would stay in memory

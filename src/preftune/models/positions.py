@@ -40,7 +40,9 @@ def same_rope_up_to(model: Any) -> int | None:
         for layer_type, kind in types.items():
             if kind == "longrope":
                 settings = module.config.rope_parameters
-                limits.append((settings if layer_type is None else settings[layer_type])["original_max_position_embeddings"])
+                limits.append(
+                    (settings if layer_type is None else settings[layer_type])["original_max_position_embeddings"]
+                )
             elif "dynamic" in kind:
                 limits.append(module.original_max_seq_len)
     return min(limits, default=None)

@@ -26,7 +26,9 @@ from preftune.models.scoring import KEY
 from preftune.runs.durable import let_others_read, sync_directory, sync_file
 
 
-def save_model(model: LanguageModel | RewardModel, tokenizer: ChatTokenizer, path: Path, *, served: torch.dtype | None = None) -> None:
+def save_model(
+    model: LanguageModel | RewardModel, tokenizer: ChatTokenizer, path: Path, *, served: torch.dtype | None = None
+) -> None:
     """Write the model as a Hugging Face folder, completely or not at all. `transformers` loads it and gives equal outputs.
 
     A LoRA adapter is merged into the written weights, and written to `adapter/` too. Weights get the type that they had in the files of the
@@ -52,7 +54,9 @@ def save_model(model: LanguageModel | RewardModel, tokenizer: ChatTokenizer, pat
         raise
 
 
-def _write(model: LanguageModel | RewardModel, tokenizer: ChatTokenizer, path: Path, place: Path, served: torch.dtype | None) -> None:
+def _write(
+    model: LanguageModel | RewardModel, tokenizer: ChatTokenizer, path: Path, place: Path, served: torch.dtype | None
+) -> None:
     """Write everything to `path`, which will be renamed to `place`."""
     adapter = model.backbone.adapter
     if adapter is not None and served is None:
@@ -123,7 +127,10 @@ _IN_LAYER = re.compile(r".*?\.\d+\.")
 
 def _kept(model: Any) -> list[str]:
     """Parts of the names of tensors that transformers always keeps in fp32."""
-    return [*(getattr(model, "_keep_in_fp32_modules", None) or ()), *(getattr(model, "_keep_in_fp32_modules_strict", None) or ())]
+    return [
+        *(getattr(model, "_keep_in_fp32_modules", None) or ()),
+        *(getattr(model, "_keep_in_fp32_modules_strict", None) or ()),
+    ]
 
 
 def _original_config(model: Any) -> Any:
@@ -156,7 +163,10 @@ def _save_classifier(model: RewardModel, tokenizer: ChatTokenizer, path: Path, d
 
     with torch.device("meta"):
         classifier = classifier_class(type(config))(config)
-    state = {f"{classifier.base_model_prefix}.{name}": tensor for name, tensor in rounded(tensors, dtype, _kept(model.hf)).items()}
+    state = {
+        f"{classifier.base_model_prefix}.{name}": tensor
+        for name, tensor in rounded(tensors, dtype, _kept(model.hf)).items()
+    }
     state |= {f"{score_head(classifier)[0]}.{name}": tensor for name, tensor in model.head.state_dict().items()}
     classifier.config.architectures = [type(classifier).__name__]
     classifier.save_pretrained(path, state_dict=state)

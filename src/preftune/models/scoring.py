@@ -55,9 +55,15 @@ class Scoring:
         if len(set(self.attributes)) < named or (self.weights and len(self.weights) != named):
             raise ValueError(f"attributes {list(self.attributes)} with weights {list(self.weights)}")
         if self.safety is not None and (self.safety not in self.attributes or others != 1 or self.weights):
-            raise ValueError(f"a safety rule needs `{self.safety}`, one other attribute and no weights, not {list(self.attributes)}")
-        if not (0 < self.threshold < 1 and self.std > 0 and all(map(math.isfinite, (self.mean, self.std, *self.weights)))):
-            raise ValueError(f"threshold {self.threshold}, mean {self.mean}, std {self.std}, weights {list(self.weights)}")
+            raise ValueError(
+                f"a safety rule needs `{self.safety}`, one other attribute and no weights, not {list(self.attributes)}"
+            )
+        if not (
+            0 < self.threshold < 1 and self.std > 0 and all(map(math.isfinite, (self.mean, self.std, *self.weights)))
+        ):
+            raise ValueError(
+                f"threshold {self.threshold}, mean {self.mean}, std {self.std}, weights {list(self.weights)}"
+            )
 
     @property
     def heads(self) -> int:
@@ -90,7 +96,11 @@ class Scoring:
 
     def to_config(self) -> dict[str, Any]:
         """The value of KEY in config.json; empty if everything is at its default."""
-        return {} if self == Scoring() else {name: list(v) if isinstance(v, tuple) else v for name, v in asdict(self).items()}
+        return (
+            {}
+            if self == Scoring()
+            else {name: list(v) if isinstance(v, tuple) else v for name, v in asdict(self).items()}
+        )
 
 
 def safety_first(safety: Tensor, other: Tensor, flagged: Tensor | None = None, threshold: float = 0.15) -> Tensor:
@@ -109,7 +119,11 @@ def scoring_of(config: Any, heads: int, where: str = "model") -> Scoring:
         if heads == 1:
             return Scoring()
         names = ", ".join(map(str, config.id2label.values()))
-        fix = t("Say which one is wanted: {model}#{label}, or `label: {label}` in the judge's section.", where, config.id2label[heads - 1])
+        fix = t(
+            "Say which one is wanted: {model}#{label}, or `label: {label}` in the judge's section.",
+            where,
+            config.id2label[heads - 1],
+        )
         raise UserError(t("this classifier has several labels: {names}", names), where=where, fix=fix)
     try:
         values: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in saved.items()}
@@ -117,7 +131,10 @@ def scoring_of(config: Any, heads: int, where: str = "model") -> Scoring:
     except (AttributeError, TypeError, ValueError) as error:
         raise UserError(t("{key} in config.json cannot be read: {error}", KEY, error), where=where) from error
     if scoring.heads != heads:
-        raise UserError(t("{key} in config.json is for {heads} heads, and the model has {given}", KEY, scoring.heads, heads), where=where)
+        raise UserError(
+            t("{key} in config.json is for {heads} heads, and the model has {given}", KEY, scoring.heads, heads),
+            where=where,
+        )
     return scoring
 
 
@@ -126,7 +143,11 @@ def choose_label(config: Any, label: str, where: str) -> None:
     names = [str(config.id2label[n]) for n in range(config.num_labels)]
     chosen = next((name for name in names if name.casefold() == label.casefold()), None)
     if chosen is None or len(names) < 2:
-        raise UserError(t("this classifier has no label {label!r}", label), where=where, fix=t("Choose one of {names}.", ", ".join(names)))
+        raise UserError(
+            t("this classifier has no label {label!r}", label),
+            where=where,
+            fix=t("Choose one of {names}.", ", ".join(names)),
+        )
     if config.problem_type == "multi_label_classification":  # each label has a probability of its own
         scoring = Scoring(tuple(names), tuple(float(name == chosen) for name in names))
     else:

@@ -33,14 +33,20 @@ def response_values(
     for part in microbatches(tokenized, budget):
         batch = collate([tokenized[i] for i in part])
         near = batch.to(model.backbone.device)
-        grid = (model.score(near).cpu() if isinstance(model, RewardModel) else batch.per_response(model(near).cpu())).double().numpy()
+        grid = (
+            (model.score(near).cpu() if isinstance(model, RewardModel) else batch.per_response(model(near).cpu()))
+            .double()
+            .numpy()
+        )
         values |= {index: grid[row, : len(tokenized[index].responses)] for row, index in enumerate(part)}
         on_done(len(values))
     return [values[i] for i in range(len(tokenized))]
 
 
 @torch.no_grad()
-def token_values(model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord], budget: int = 4096) -> Values:
+def token_values(
+    model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord], budget: int = 4096
+) -> Values:
     """The log-probability of every token in the loss, or the score after it by a reward model.
 
     One [tokens] array for each record, its responses one after the other.

@@ -36,7 +36,11 @@ def prove_images(backbone: Any, prompts: Iterable[PromptImages | None]) -> None:
 
     The shortest of the prompts shows it. Raises UserError where padded rows do not give them either.
     """
-    images = None if backbone.proven else min((one for one in prompts if one is not None), key=lambda one: len(one.text), default=None)
+    images = (
+        None
+        if backbone.proven
+        else min((one for one in prompts if one is not None), key=lambda one: len(one.text), default=None)
+    )
     if images is None:
         return
     backbone.proven, packed = True, backbone.packed
@@ -56,7 +60,10 @@ def prove_images(backbone: Any, prompts: Iterable[PromptImages | None]) -> None:
         except Exception:  # an unknown architecture may raise anything
             known = False
         if not known:
-            what = t("images are not supported for {kind}: it reads more than their pixels and positions", type(backbone.hf).__name__)
+            what = t(
+                "images are not supported for {kind}: it reads more than their pixels and positions",
+                type(backbone.hf).__name__,
+            )
             raise UserError(what, where="model", fix="Please report the architecture.")
         if not packed:
             return

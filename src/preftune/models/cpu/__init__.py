@@ -45,7 +45,9 @@ class Compiled:
         self._compared: set[tuple[str, torch.dtype]] = set()
         self._lock, self._said = threading.RLock(), False
 
-    def version(self, name: str, plain: Callable[..., Any], example: Example, arguments: tuple[Any, ...]) -> Callable[..., Any] | None:
+    def version(
+        self, name: str, plain: Callable[..., Any], example: Example, arguments: tuple[Any, ...]
+    ) -> Callable[..., Any] | None:
         """The compiled version of an operation; None where PyTorch must do it, for instance on a GPU."""
         if self.stand_ins is not None:
             return self.stand_ins.get(name)
@@ -71,7 +73,12 @@ class Compiled:
             log.info("%s is not installed: PyTorch does everything on this CPU", error.name)
         except Exception as error:  # whatever numba, LLVM or the cache directory raise, PyTorch can go on
             reason = next(iter(str(error).strip().splitlines()), "")[:200]
-            log.warning("No compiled operations on this CPU, PyTorch does them, slower: %s: %s (%s)", type(error).__name__, reason, name)
+            log.warning(
+                "No compiled operations on this CPU, PyTorch does them, slower: %s: %s (%s)",
+                type(error).__name__,
+                reason,
+                name,
+            )
         self.on = False
         return None
 

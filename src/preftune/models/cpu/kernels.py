@@ -122,8 +122,12 @@ def _tile(halves: bool) -> Any:
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         a, a_row, a_column, b, b_row, c, c_row, inner = arguments
         number = lambda n: ir.Constant(i64, n)
-        place = lambda base, stride, n, kind: builder.inttoptr(builder.add(base, builder.mul(stride, n)), kind.as_pointer())
-        multiply_add = cgutils.get_or_insert_function(builder.module, ir.FunctionType(floats, [floats] * 3), "llvm.fma.v16f32")
+        place = lambda base, stride, n, kind: builder.inttoptr(
+            builder.add(base, builder.mul(stride, n)), kind.as_pointer()
+        )
+        multiply_add = cgutils.get_or_insert_function(
+            builder.module, ir.FunctionType(floats, [floats] * 3), "llvm.fma.v16f32"
+        )
         sums = [(cgutils.alloca_once(builder, floats), place(c, c_row, number(i), floats)) for i in range(HEIGHT)]
         for total, home in sums:
             builder.store(builder.load(home, align=4), total)
@@ -161,7 +165,11 @@ def add_product(a, b, c, rows, inner, columns):
     """
     for j in range(0, columns, LANES):
         for i in range(0, rows, HEIGHT):
-            left, right, to = a.ctypes.data + i * a.strides[0], b.ctypes.data + j * b.itemsize, c.ctypes.data + i * c.strides[0] + 4 * j
+            left, right, to = (
+                a.ctypes.data + i * a.strides[0],
+                b.ctypes.data + j * b.itemsize,
+                c.ctypes.data + i * c.strides[0] + 4 * j,
+            )
             if b.itemsize == 2:
                 _tile_of_halves(left, a.strides[0], a.strides[1], right, b.strides[0], to, c.strides[0], inner)
             else:
@@ -243,7 +251,9 @@ def attention(thread, threads, q, k, v, rows, branches, records, shared, window,
 
 
 @kernel
-def attention_backward(thread, threads, q, k, v, grad, lse, rows, branches, records, shared, window, scaling, d_q, d_k, d_v):
+def attention_backward(
+    thread, threads, q, k, v, grad, lse, rows, branches, records, shared, window, scaling, d_q, d_k, d_v
+):
     """Gradients of what `attention` was given. Those of keys and values are by token, so that shared ones must be added up by row."""
     heads, width, longest = q.shape[1] // k.shape[1], q.shape[2], 0
     for branch in range(len(branches)):
@@ -302,7 +312,23 @@ def attention_backward(thread, threads, q, k, v, grad, lse, rows, branches, reco
 
 
 @kernel
-def decode(thread, threads, q, k, v, prompt_keys, prompt_values, own_keys, own_values, slots, lengths, own, window, scaling, out):
+def decode(
+    thread,
+    threads,
+    q,
+    k,
+    v,
+    prompt_keys,
+    prompt_values,
+    own_keys,
+    own_values,
+    slots,
+    lengths,
+    own,
+    window,
+    scaling,
+    out,
+):
     """Attention of one new token of each response, after its key and value have been added to the stores; sets `out` [B, H, d].
 
     Queries [B, H, d], keys and values [B, Hkv, d]. Stores are [G, Hkv, d, ..] keys and [G, Hkv, .., d] values of the prompts, and [B, ..]
@@ -353,7 +379,9 @@ def decode(thread, threads, q, k, v, prompt_keys, prompt_values, own_keys, own_v
             add_product(scores, prompt_values[group, head], result, len(rows) * heads, prompt, width)
             for i in range(len(rows)):
                 _clear(part_of_one, width)
-                add_product(scores[i * heads :, behind:], own_values[rows[i], head], part_of_one, heads, own[rows[i]] + 1, width)
+                add_product(
+                    scores[i * heads :, behind:], own_values[rows[i], head], part_of_one, heads, own[rows[i]] + 1, width
+                )
                 for h in range(heads):
                     for c in range(width):
                         out[rows[i], head * heads + h, c] = result[i * heads + h, c] + part_of_one[h, c]
@@ -385,7 +413,15 @@ def log_sums(thread, threads, logits, scale, lse, entropy):
 def log_sums_backward(thread, threads, logits, targets, scale, lse, entropy, grad, grad_entropy, out):
     """Gradients `out` [B, V] of the logits, from those of the targets' log-probabilities and of the entropies."""
     for row in range(thread, len(logits), threads):
-        line, to, target, offset, mean, g, e = logits[row], out[row], targets[row], lse[row], entropy[row], grad[row], grad_entropy[row]
+        line, to, target, offset, mean, g, e = (
+            logits[row],
+            out[row],
+            targets[row],
+            lse[row],
+            entropy[row],
+            grad[row],
+            grad_entropy[row],
+        )
         logp = read(line, target) * scale - offset
         if e == 0:
             for c in range(len(line)):

@@ -51,7 +51,9 @@ class GatedSiLU(torch.autograd.Function):
 
 def norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
     """The norm that keeps less, where input and weight have one type that is precise enough to add up squares."""
-    normed: Tensor = RMSNorm.apply(x, weight, eps) if x.dtype == weight.dtype and x.itemsize >= 4 else fused.norm(x, weight, eps)
+    normed: Tensor = (
+        RMSNorm.apply(x, weight, eps) if x.dtype == weight.dtype and x.itemsize >= 4 else fused.norm(x, weight, eps)
+    )
     return normed
 
 

@@ -43,12 +43,16 @@ def _dtype(*tensors: Tensor) -> torch.dtype | None:
 # --- attention over packed records --------------------------------------------------------------------------------------------
 
 
-def _accepts_attention(q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: Any, scaling: float, softcap: Any, sinks: Any) -> Any:
+def _accepts_attention(
+    q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: Any, scaling: float, softcap: Any, sinks: Any
+) -> Any:
     fits = softcap is None and sinks is None and q.shape[2] == v.shape[2] and q.shape[2] % kernels.LANES == 0
     return _dtype(q, k, v) and torch.float32 if fits else None  # one kernel for both types
 
 
-def _attention(q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: int | None, scaling: float, softcap: Any, sinks: Any) -> Any:
+def _attention(
+    q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: int | None, scaling: float, softcap: Any, sinks: Any
+) -> Any:
     return _Attention.apply(q, k, v, layout, window, scaling)
 
 
@@ -56,7 +60,9 @@ class _Attention(torch.autograd.Function):
     """Keeps queries, keys, values and one number a query: scores are computed again in the backward pass (FlashAttention, 2205.14135)."""
 
     @staticmethod
-    def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: int | None, scaling: float) -> Tensor:
+    def forward(
+        ctx: Any, q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: int | None, scaling: float
+    ) -> Tensor:
         ctx.dtypes = q.dtype, k.dtype, v.dtype
         q, k, v = (x.transpose(0, 1).float().contiguous() for x in (q, k, v))
         ctx.options = *_tables(layout), layout.shared, window or NO_WINDOW, np.float32(scaling)
@@ -70,10 +76,26 @@ class _Attention(torch.autograd.Function):
         q, k, v, lse = ctx.saved_tensors
         rows, _, _, shared, *_ = ctx.options
         d_q, d_k, d_v = torch.empty_like(q), *(x.new_empty((len(rows), *x.shape[1:])) for x in (k, v))
-        _run(kernels.attention_backward, q, k, v, grad.transpose(0, 1).float().contiguous(), lse, *ctx.options, d_q, d_k, d_v)
+        _run(
+            kernels.attention_backward,
+            q,
+            k,
+            v,
+            grad.transpose(0, 1).float().contiguous(),
+            lse,
+            *ctx.options,
+            d_q,
+            d_k,
+            d_v,
+        )
         if shared:
             d_k, d_v = (torch.zeros_like(k).index_add_(0, rows, d) for d in (d_k, d_v))
-        return *(d.to(dtype).transpose(0, 1) for d, dtype in zip((d_q, d_k, d_v), ctx.dtypes, strict=True)), None, None, None
+        return (
+            *(d.to(dtype).transpose(0, 1) for d, dtype in zip((d_q, d_k, d_v), ctx.dtypes, strict=True)),
+            None,
+            None,
+            None,
+        )
 
 
 @functools.lru_cache(maxsize=16)
