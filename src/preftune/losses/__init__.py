@@ -1,6 +1,6 @@
-"""Pure losses: tensors in, (loss, metrics) out. Nothing here knows a model, a tokenizer, a config or a device.
+"""Pure loss functions: tensors in, (loss, metrics) out. They don't depend on a model, tokenizer, config or device.
 
-`losses.dpo` loads its module, and with it torch, when it is first used. So the table of methods is read without waiting for torch.
+Submodules such as `losses.dpo` are imported lazily on first use, so the method registry loads without importing torch.
 """
 
 from importlib import import_module

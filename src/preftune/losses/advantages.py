@@ -1,8 +1,8 @@
-"""Advantages: GAE and k-step returns with a critic, and baselines from a prompt's other responses (GRPO, RLOO).
+"""Advantage estimation: GAE and k-step returns with a critic, group baselines (GRPO, RLOO), and whitening.
 
-Shapes: R responses with T tokens, padded on the right, and `mask` [R, T] True for tokens that the policy sampled; or G prompts with N
-responses, and `present` [G, N] True where there is one. Values outside the mask are ignored, even NaN, and results are 0 there. Masked
-tokens inside a response (a tool's output) are skipped. Nothing has a gradient.
+Shapes: R responses with T tokens, padded on the right, with `mask` [R, T] True for tokens that the policy sampled; or G
+prompts with N responses, with `present` [G, N] True where a response exists. Values outside the mask are ignored, even
+NaN, and results are 0 there. Masked tokens inside a response (tool output) are skipped. No result has a gradient.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 Scale = Literal["group", "batch", "none"]
-"""Whose standard deviation the centred scores are divided by."""
+"""Which standard deviation the centred scores are divided by."""
 
 
 # ---------------------------------------------------------------- with a critic
@@ -21,7 +21,7 @@ Scale = Literal["group", "batch", "none"]
 
 @torch.no_grad()
 def gae(rewards: Tensor, values: Tensor, mask: Tensor, gamma: float = 1.0, lam: float = 0.95) -> tuple[Tensor, Tensor]:
-    """Generalised advantage estimation, arXiv:1506.02438, eq. 16: advantages A and returns A + V, both [R, T].
+    """Compute generalised advantage estimates (arXiv:1506.02438, eq. 16): advantages A and returns A + V, both [R, T].
 
         A_t = δ_t + γλ A_{t+1},  δ_t = r_t + γ V_{t+1} − V_t
 
@@ -29,46 +29,50 @@ def gae(rewards: Tensor, values: Tensor, mask: Tensor, gamma: float = 1.0, lam: 
 
     >>> rewards, values = torch.tensor([[0.0, 0.0, 1.0]]), torch.tensor([[0.5, 0.4, 0.6]])
     >>> advantages, returns = gae(rewards, values, torch.ones(1, 3).bool())
-    >>> [[round(x, 3) for x in one.tolist()[0]] for one in (advantages, returns)]
+    >>> [[round(x, 3) for x in result.tolist()[0]] for result in (advantages, returns)]
     [[0.451, 0.58, 0.4], [0.951, 0.98, 1.0]]
     """
     advantages = torch.zeros_like(values)
-    next_value, next_advantage = torch.zeros_like(values[:, 0]), torch.zeros_like(values[:, 0])
-    for at in reversed(range(values.shape[1])):
-        valid = mask[:, at].bool()
-        delta = rewards[:, at] + gamma * next_value - values[:, at]
+    next_value = torch.zeros_like(values[:, 0])
+    next_advantage = torch.zeros_like(values[:, 0])
+    for step in reversed(range(values.shape[1])):
+        valid = mask[:, step].bool()
+        delta = rewards[:, step] + gamma * next_value - values[:, step]
         next_advantage = torch.where(valid, delta + gamma * lam * next_advantage, next_advantage)
-        next_value = torch.where(valid, values[:, at], next_value)
-        advantages[:, at] = torch.where(valid, next_advantage, advantages[:, at])
+        next_value = torch.where(valid, values[:, step], next_value)
+        advantages[:, step] = torch.where(valid, next_advantage, advantages[:, step])
     return advantages, _kept(advantages + values, mask)
 
 
 @torch.no_grad()
 def k_step(rewards: Tensor, values: Tensor, mask: Tensor, k: int, gamma: float = 1.0) -> tuple[Tensor, Tensor]:
-    """k-step advantages and returns (advantages + values), both [R, T].
+    """Compute k-step advantages and returns (advantages + values), both [R, T].
 
         A_t = r_t + γ r_{t+1} + ... + γ^{k−1} r_{t+k−1} + γ^k V_{t+k} − V_t
 
-    `rewards` r, `values` V and `mask` are [R, T] and 0 past the end. k = 1 is `gae` with λ = 0; a larger k has less bias and more variance.
+    `rewards` r, `values` V and `mask` are [R, T] and 0 past the end. k = 1 is `gae` with λ = 0; a larger k has less
+    bias and more variance.
     """
     if k < 1:
         raise ValueError(f"k is a number of steps, 1 or more, not {k}")
-    front = (
-        mask.bool().logical_not().to(torch.uint8).argsort(dim=1, stable=True)
-    )  # valid tokens to the left, in their order
-    left = lambda x: _kept(x, mask).gather(1, front)
-    rewards, values = left(rewards), left(values)
+    # Move the valid tokens to the left, in order, so that masked tokens don't count as steps.
+    valid_first = mask.bool().logical_not().to(torch.uint8).argsort(dim=1, stable=True)
+    rewards = _kept(rewards, mask).gather(1, valid_first)
+    values = _kept(values, mask).gather(1, valid_first)
     steps = min(k, values.shape[1])
     returns = gamma**steps * _later(values, steps)
     for i in range(steps):
         returns += gamma**i * _later(rewards, i)
-    back = lambda x: _kept(torch.zeros_like(x).scatter(1, front, x), mask)
-    return back(returns - values), back(returns)
+
+    def restore_positions(compacted: Tensor) -> Tensor:
+        return _kept(torch.zeros_like(compacted).scatter(1, valid_first, compacted), mask)
+
+    return restore_positions(returns - values), restore_positions(returns)
 
 
 @torch.no_grad()
 def reward_to_go(rewards: Tensor, mask: Tensor, gamma: float = 1.0) -> Tensor:
-    """Discounted return Σ_{i ≥ t} γ^{i−t} r_i; `rewards` and `mask` [R, T] to [R, T].
+    """Compute the discounted return Σ_{i ≥ t} γ^{i−t} r_i, [R, T], from `rewards` and `mask` [R, T].
 
     With the KL penalty in the rewards it is REINFORCE++'s advantage before whitening (arXiv:2501.03262).
     """
@@ -80,11 +84,11 @@ def reward_to_go(rewards: Tensor, mask: Tensor, gamma: float = 1.0) -> Tensor:
 
 @torch.no_grad()
 def group_relative(scores: Tensor, present: Tensor, scale: Scale = "group", eps: float = 1e-4) -> Tensor:
-    """GRPO's advantage, arXiv:2402.03300, section 4.1.2: A_i = (s_i − mean(s)) / (std(s) + ε), [G, N].
+    """Compute GRPO's advantage (arXiv:2402.03300, section 4.1.2): A_i = (s_i − mean(s)) / (std(s) + ε), [G, N].
 
-    `scores` s and `present` are [G, N]. The standard deviation (with n − 1) is that of the group, or of all scores with `scale` "batch";
-    with "none" nothing is divided (Dr. GRPO, arXiv:2503.20783). Scores that are not finite are left out and get 0. Equal scores, and a
-    single one, give exactly 0.
+    `scores` s and `present` are [G, N]. The standard deviation (with n − 1) is that of the group, or of all scores with
+    `scale` "batch"; "none" skips the division (Dr. GRPO, arXiv:2503.20783). Non-finite scores are excluded and get 0. A
+    group of equal scores, or with a single score, gets exactly 0.
 
     >>> scores = torch.tensor([[1.0, 0.0, 0.0, 1.0]])
     >>> [round(x, 4) for x in group_relative(scores, torch.ones(1, 4).bool()).tolist()[0]]
@@ -105,9 +109,9 @@ def group_relative(scores: Tensor, present: Tensor, scale: Scale = "group", eps:
 
 @torch.no_grad()
 def leave_one_out(scores: Tensor, present: Tensor) -> Tensor:
-    """RLOO's advantage, arXiv:2402.14740: each score minus the mean of the group's other scores, [G, N].
+    """Compute RLOO's advantage (arXiv:2402.14740): each score minus the mean of the group's other scores, [G, N].
 
-    `scores` and `present` are [G, N]. Scores that are not finite are left out and get 0; so does a single score.
+    `scores` and `present` are [G, N]. Non-finite scores are excluded and get 0, as does a group's only score.
 
     >>> leave_one_out(torch.tensor([[3.0, 1.0, 2.0, 0.0]]), torch.ones(1, 4).bool()).mul(3).round().tolist()
     [[6.0, -2.0, 2.0, -6.0]]
@@ -119,25 +123,25 @@ def leave_one_out(scores: Tensor, present: Tensor) -> Tensor:
 
 @torch.no_grad()
 def process_relative(rewards: Tensor, ends: Tensor, mask: Tensor, eps: float = 1e-4) -> Tensor:
-    """GRPO with process rewards, arXiv:2402.03300, section 4.1.3: [G, N, T].
+    """Compute GRPO's advantages with process rewards (arXiv:2402.03300, section 4.1.3), [G, N, T].
 
-    The step rewards of a group are normalised together as in `group_relative`; a token's advantage is the sum over steps that end at it or
-    later. `rewards` [G, N, T] count where `ends` and `mask` [G, N, T] are True.
+    The step rewards of a group are normalised together as in `group_relative`; a token's advantage is the sum over
+    steps that end at it or later. `rewards` [G, N, T] count where `ends` and `mask` [G, N, T] are True.
     """
     normalised = group_relative(rewards.flatten(1), (ends.bool() & mask.bool()).flatten(1), "group", eps)
     return reward_to_go(normalised.view_as(rewards).flatten(0, 1), mask.flatten(0, 1)).view_as(rewards)
 
 
-# ---------------------------------------------------------------- parts
+# ---------------------------------------------------------------- helpers
 
 
 def _kept(values: Tensor, mask: Tensor) -> Tensor:
-    """0 outside the mask, even for NaN."""
+    """Set values outside the mask to 0, even NaN."""
     return torch.where(mask.bool(), values, torch.zeros_like(values))
 
 
 def _later(values: Tensor, by: int) -> Tensor:
-    """Column t holds column t + by, 0 past the end."""
+    """Shift columns left: column t holds column t + `by`, and 0 past the end."""
     return torch.cat([values[:, by:], torch.zeros_like(values[:, :by])], 1)
 
 
@@ -146,25 +150,27 @@ def _rated(scores: Tensor, present: Tensor) -> Tensor:
 
 
 def _centred(scores: Tensor, rated: Tensor) -> Tensor:
-    """Each row minus its mean over `rated`, 0 elsewhere. Subtracting the smallest score first makes equal scores exactly 0."""
-    least = torch.where(rated, scores, torch.inf).amin(1, keepdim=True)
-    above = _kept(scores - least, rated)
-    return _kept(above - above.sum(1, keepdim=True) / rated.sum(1, keepdim=True).clamp(min=1), rated)
+    """Subtract from each row its mean over `rated`, and set the other entries to 0."""
+    # Subtracting the minimum first makes equal scores exactly 0.
+    minimum = torch.where(rated, scores, torch.inf).amin(1, keepdim=True)
+    shifted = _kept(scores - minimum, rated)
+    mean = shifted.sum(1, keepdim=True) / rated.sum(1, keepdim=True).clamp(min=1)
+    return _kept(shifted - mean, rated)
 
 
 def _deviation(centred: Tensor, rated: Tensor) -> Tensor:
-    """Standard deviation of each row (with n − 1) [G, 1], 0 for fewer than two."""
+    """Return each row's standard deviation (with n − 1), [G, 1]; 0 for fewer than two scores."""
     return (centred.square().sum(1, keepdim=True) / (rated.sum(1, keepdim=True) - 1).clamp(min=1)).sqrt()
 
 
 VARIANCE_FLOOR = 1e-8
-"""Added to every variance against division by 0."""
+"""Added to every variance to avoid division by 0."""
 
 
 def moments(values: Tensor, mask: Tensor | None = None) -> tuple[Tensor, Tensor]:
-    """Mean and standard deviation √(var + 1e-8) of `values` where `mask` is True, var with n − 1; both 0-dimensional.
+    """Return the mean and the standard deviation √(var + 1e-8) of `values` where `mask` is True, both 0-dimensional.
 
-    The standard deviation of a single value is 1; without any value the mean is 0.
+    The variance uses n − 1. The standard deviation of a single value is 1, and the mean of no values is 0.
     """
     kept = values.flatten() if mask is None else values[mask.bool()]
     if len(kept) < 2:
@@ -173,10 +179,14 @@ def moments(values: Tensor, mask: Tensor | None = None) -> tuple[Tensor, Tensor]
 
 
 def whiten(values: Tensor, mask: Tensor | None = None, shift_mean: bool = True) -> Tensor:
-    """(x − mean) / standard deviation over the `mask`, of any shape; 0 outside it. With `shift_mean` False the mean is added back.
+    """Compute (x − mean) / standard deviation over `mask`, for any shape; the result is 0 outside the mask.
+
+    With `shift_mean` False the mean is added back.
 
     Example: (0.451, 0.58, 0.4) -> (-0.280251, 1.110225, -0.829974).
     """
     mean, deviation = moments(values, mask)
     scaled = (values - mean) / deviation + (0.0 if shift_mean else mean)
-    return scaled if mask is None else torch.where(mask.bool(), scaled, torch.zeros_like(scaled))
+    if mask is None:
+        return scaled
+    return torch.where(mask.bool(), scaled, torch.zeros_like(scaled))

@@ -6,12 +6,15 @@ import torch
 from torch import Tensor
 
 Ratio = tuple[Tensor, Tensor]
-"""Numerator and denominator, both 0-dimensional; the metric of a step is the sum of the first over the sum of the second."""
+"""Numerator and denominator, both 0-dimensional. A step's metric is the ratio of their sums."""
 
 Metrics = dict[str, Ratio]
 
 
 def mean_over(values: Tensor, weight: Tensor) -> Ratio:
-    """Mean of `values` with `weight` (or a mask) of the same shape. A NaN with weight makes the mean NaN; without weight it is ignored."""
+    """Return the weighted mean of `values` as a `Ratio`. `weight` has the same shape and may be a mask.
+
+    A NaN with a non-zero weight makes the mean NaN; one with weight 0 is ignored.
+    """
     weight = weight.to(values.dtype)
     return torch.where(weight != 0, values.detach() * weight, 0.0).sum(), weight.sum()

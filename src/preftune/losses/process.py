@@ -1,4 +1,4 @@
-"""Process supervision: a score for each step of a solution, and what the steps together say of the solution."""
+"""Process supervision (process reward models): the per-step loss, and aggregation of steps into a solution's score."""
 
 from __future__ import annotations
 
@@ -9,30 +9,31 @@ from torch import Tensor
 from preftune.losses.metrics import Metrics, mean_over
 
 LEAST = 1e-6
-"""Smallest probability of a step, so that one step cannot make a product 0."""
+"""Lower bound for a step's probability, so that one step cannot make the product 0."""
 
 
 def step_loss(scores: Tensor, right: Tensor, weight: Tensor) -> tuple[Tensor, Metrics]:
-    """Σ w · cross-entropy of each step being right (arXiv:2305.20050).
+    """Compute the weighted binary cross-entropy of each step being correct (arXiv:2305.20050).
 
-    `scores` [M] are logits, `right` [M] probabilities, and weights `w` [M] sum to 1 over the step. Metrics: accuracy over all steps, and
-    the share of the wrong ones that are found.
+    `scores` [M] are logits, `right` [M] target probabilities, and `weight` [M] sums to 1 over the optimizer step. The
+    metrics are the accuracy over all steps, and the recall of wrong steps.
 
     >>> step_loss(torch.tensor([0.0]), torch.tensor([1.0]), torch.tensor([1.0]))[0].item()  # ln 2
     0.6931471824645996
     """
     losses = F.binary_cross_entropy_with_logits(scores, right, reduction="none")
-    called_right, is_right = scores > 0, right > 0.5
-    counts = weight > 0
-    agree = (called_right == is_right).to(scores.dtype)
-    metrics = {"accuracy": mean_over(agree, counts), "mistakes_found": mean_over(agree, counts & ~is_right)}
+    predicted_right = scores > 0
+    is_right = right > 0.5
+    in_loss = weight > 0
+    agree = (predicted_right == is_right).to(scores.dtype)
+    metrics = {"accuracy": mean_over(agree, in_loss), "mistakes_found": mean_over(agree, in_loss & ~is_right)}
     return (weight * losses).sum(), metrics
 
 
 def over_steps(right: Tensor, response: Tensor, responses: int, how: str) -> Tensor:
-    """[R] scores of solutions from [M] probabilities of their steps; `response` [M] says whose step each one is.
+    """Aggregate [M] step probabilities into [R] solution scores; `response` [M] is the solution of each step.
 
-    `how`: the product, or the minimum (min). A solution without steps gets 1.
+    `how` is "product" or "min". A solution without steps gets 1.
 
     >>> p, first = torch.tensor([0.9, 0.8, 0.95]), torch.zeros(3, dtype=torch.long)
     >>> [round(over_steps(p, first, 1, how).item(), 3) for how in ("product", "min")]
