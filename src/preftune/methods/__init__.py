@@ -1,4 +1,4 @@
-"""All methods by name. Code outside the package adds its own with `add`; no code compares a method's name."""
+"""The method registry. Custom methods are registered with `add`; no other code branches on a method's name."""
 
 from __future__ import annotations
 
@@ -36,30 +36,39 @@ __all__ = [
 
 _FILES = (supervised, reward, process, preference, unpaired, ranking, rounds, online, distillation)
 _ELSEWHERE = ("preftune.experiments.images.methods", "preftune.experiments.weak.methods")
-"""Methods outside the core."""
+"""Modules outside the core that define methods."""
 
-METHODS: dict[str, Method] = {row.name: row for file in (*_FILES, *map(import_module, _ELSEWHERE)) for row in file.ROWS}
-"""The methods of this package, and those that were added."""
+
+def _collect_builtin_methods() -> dict[str, Method]:
+    methods = {}
+    for module in (*_FILES, *map(import_module, _ELSEWHERE)):
+        for method in module.ROWS:
+            methods[method.name] = method
+    return methods
+
+
+METHODS: dict[str, Method] = _collect_builtin_methods()
+"""Built-in and registered methods, by name."""
 SFT = supervised.ROWS[0]
-"""What trains on pretraining text in an online run."""
+"""The method that trains on pretraining text in an online run."""
 DPO = preference.ROWS[0]
-"""What learns from comparisons where nobody named a method."""
+"""The default method for comparisons."""
 _OWN = frozenset(METHODS)
 
 
 def add(method: Method) -> None:
-    """Make a method of your own known, so that `preftune.train` and everything after it take its name.
+    """Register a custom method, so that `preftune.train` and later steps accept its name.
 
-    Raises UserError if a method of this package has that name, and TypeError if its settings or defaults are wrong.
+    Raises UserError if a built-in method has that name, and TypeError if its settings or defaults are invalid.
     """
     if method.name in _OWN:
         raise UserError(t("there is a method '{name}' already", method.name), fix="Give yours another name.")
-    assert method.config  # made now, so that a mistake in the settings shows here
+    assert method.config  # build the config class now, so that invalid settings fail here
     METHODS[method.name] = method
 
 
 def add_installed(name: str | None = None) -> None:
-    """Add the methods of installed packages, which name them under `preftune.methods` in their entry points; or only that of one name."""
+    """Register the methods in installed packages' `preftune.methods` entry points, or only the one called `name`."""
     for point in entry_points(group="preftune.methods"):
         if point.name not in METHODS and name in (None, point.name):
             method = load(f"{point.module}:{point.attr}", "method")
@@ -69,50 +78,55 @@ def add_installed(name: str | None = None) -> None:
 _files: dict[tuple[str, str], Method] = {}
 
 
-def _own(word: str) -> Method:
-    """The method of a file, which is called as its word is. The file runs anew only if it has changed."""
-    place = Path(word.rpartition(":")[0])
-    key = (word, hashlib.sha256(place.read_bytes()).hexdigest() if place.is_file() else "")
+def _own(spec: str) -> Method:
+    """Load the method `file.py:NAME` and name it `spec`. The file is executed again only if it has changed."""
+    path = Path(spec.rpartition(":")[0])
+    digest = hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else ""
+    key = (spec, digest)
     if key not in _files:
-        _files[key] = _named(load(word, "method"), word)
+        _files[key] = _named(load(spec, "method"), spec)
     return _files[key]
 
 
 def _named(method: Any, name: str) -> Method:
-    """The method under this name. Raises UserError if it is none."""
+    """Return the method under this name. Raises UserError if it is not a valid `Method`."""
     if not isinstance(method, Method):
         what = t("this is no method but a {kind}", type(method).__name__)
         raise UserError(what, where=name, fix="Make it with preftune.methods.Method(...).")
     named = replace(method, name=name)
     try:
-        assert named.config  # made now, so that a mistake in the settings shows here
+        assert named.config  # build the config class now, so that invalid settings fail here
     except TypeError as error:
         raise UserError(t("the method's settings are wrong: {error}", error), where=name) from error
     return named
 
 
 def configured(name: str, setting: Callable[[str], Any]) -> Method:
-    """`find`, with the functions of the user's own that a config names, and with their settings. `setting` says what the config has."""
+    """Return the named method with the custom functions that a config names, and with their settings.
+
+    `setting` returns the config's value for a key.
+    """
     method = find(name)
-    kind = method.config_base
-    words = {key: setting(key) for key in OWN_FUNCTIONS if key in kind.model_fields and key not in kind.unused}
-    for key, word in words.items():
-        if isinstance(word, str) and is_code(word):
+    config_base = method.config_base
+    keys = [key for key in OWN_FUNCTIONS if key in config_base.model_fields and key not in config_base.unused]
+    specs = {key: setting(key) for key in keys}
+    for key, spec in specs.items():
+        if isinstance(spec, str) and is_code(spec):
             from preftune.methods import own_functions, own_loss
 
-            place = {
+            customise = {
                 "loss": own_loss.with_loss,
                 "advantages": own_functions.with_advantages,
                 "logits": own_functions.with_logits,
             }[key]
-            method = place(method, word)
+            method = customise(method, spec)
     return method
 
 
 def find(name: str) -> Method:
-    """The method of that name: one of `METHODS`, of an installed package, or of a file (`my.py:METHOD`).
+    """Look up a method in `METHODS`, in installed packages, or in a file (`my.py:METHOD`).
 
-    Raises UserError for an unknown name, with the method that others call so, or else the nearest name.
+    Raises UserError for an unknown name, and suggests the methods with that alias, or else the closest name.
     """
     if name not in METHODS:
         add_installed(name)
@@ -120,8 +134,11 @@ def find(name: str) -> Method:
         return METHODS[name]
     if is_code(name):
         return _own(name)
-    word = name.lower().replace("-", "_")
-    known = [f"{row.name} ({row.title})" for row in METHODS.values() if word == row.name or word in row.aliases]
-    near = listed(known, " or ") or closest(name, METHODS)
-    fix = t("Did you mean {near}?", near) if near else t("The methods are {names}.", ", ".join(METHODS))
+    alias = name.lower().replace("-", "_")
+    matches = [f"{row.name} ({row.title})" for row in METHODS.values() if alias == row.name or alias in row.aliases]
+    suggestion = listed(matches, " or ") or closest(name, METHODS)
+    if suggestion:
+        fix = t("Did you mean {near}?", suggestion)
+    else:
+        fix = t("The methods are {names}.", ", ".join(METHODS))
     raise UserError(t("there is no method '{name}'", name), fix=fix)

@@ -1,4 +1,4 @@
-"""Advantages of a rollout's tokens: how each online method puts them together from the functions in `losses`."""
+"""Per-token advantages of a rollout for each online method (PPO, GRPO, RLOO, ReMax), built from `losses`."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class RolloutTensors:
-    """G prompts with N responses each (R = G * N rows, prompt by prompt), padded to T tokens. On the CPU, in float64."""
+    """A rollout as tensors: G prompts with N responses each, padded to T tokens. On the CPU, in float64.
+
+    There are R = G * N rows, ordered by prompt.
+    """
 
     scores: Tensor
     """[G, N] final scores; NaN where a response could not be scored."""
     weights: Tensor
-    """[G, N] 0 where a response is left out of the loss, as every one without a score; else 1."""
+    """[G, N] 0 where a response is excluded from the loss, as every unscored one is; else 1."""
     mask: Tensor
     """[R, T] True for tokens, False for padding."""
     dense_rewards: Tensor
@@ -27,15 +30,15 @@ class RolloutTensors:
     segment_ends: Tensor
     """[R, T] True on the last token of each segment."""
     old_logprobs: Tensor
-    """[R, T] log-probabilities under the policy that sampled; this and what follows is 0 on padding."""
+    """[R, T] log-probabilities under the policy that sampled. This and the fields below are 0 on padding."""
     reference_logprobs: Tensor | None = None
-    """[R, T]"""
+    """[R, T] log-probabilities under the reference model."""
     values: Tensor | None = None
     """[R, T] the critic's values."""
     teacher_logprobs: Tensor | None = None
-    """[R, T] log-probabilities under the teacher, if the method has one that was asked."""
+    """[R, T] log-probabilities under the teacher, if the method has one and queried it."""
     taught: Tensor | None = None
-    """[R, T] 0 for tokens on which the teacher is not heard; None if it is on all."""
+    """[R, T] 0 for tokens on which the teacher is ignored; None if it counts on all."""
     greedy_scores: Tensor | None = None
     """[G] score of the greedy response to each prompt; NaN where it could not be scored."""
 
@@ -51,15 +54,15 @@ class RolloutTensors:
 
     @property
     def lengths(self) -> Tensor:
-        """[R] tokens of each response."""
+        """[R] number of tokens in each response."""
         return self.mask.sum(1)
 
     def per_token(self, values: Tensor) -> Tensor:
-        """[G, N] values of responses, repeated on each of their tokens: [R, T]."""
+        """Repeat [G, N] per-response values on each of the response's tokens: [R, T]."""
         return values.reshape(-1, 1) * self.mask
 
     def of_scored(self, values: Tensor) -> Tensor:
-        """[R, T] values, with 0 (or False) on the tokens of responses without a score."""
+        """Return [R, T] values with 0 (or False) on the tokens of unscored responses."""
         return values.masked_fill(~self.scored.reshape(-1, 1), 0)
 
 
@@ -68,11 +71,14 @@ Advantages: TypeAlias = "Callable[[RolloutTensors, Any, float], tuple[Tensor, Te
 
 
 def token_rewards(rollout: RolloutTensors, kl: float, scores: Tensor | None = None) -> Tensor:
-    """[R, T] rewards: the score on the last token, those of segments on theirs, less kl * (log pi - log pi_ref) on every token.
+    """Compute [R, T] per-token rewards, minus the KL penalty kl * (log pi - log pi_ref) on every token.
 
-    `scores` [G, N] replaces the responses' own. A response without a score gets 0; the loss leaves it out.
+    A response's score is placed on its last token, and a segment's reward on the segment's last token. `scores` [G, N]
+    overrides the rollout's scores. An unscored response gets 0; the loss excludes it.
     """
-    scores = (rollout.scores if scores is None else scores).nan_to_num().flatten()
+    if scores is None:
+        scores = rollout.scores
+    scores = scores.nan_to_num().flatten()
     rewards = losses.token_rewards.placed(scores, rollout.lengths, rollout.mask.shape[1]) + rollout.dense_rewards
     if rollout.reference_logprobs is None or kl == 0:
         return rewards
@@ -80,7 +86,7 @@ def token_rewards(rollout: RolloutTensors, kl: float, scores: Tensor | None = No
 
 
 def with_critic(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
-    """PPO: GAE or k-step advantages, whitened; returns are not whitened."""
+    """Compute PPO's GAE or k-step advantages, whitened, and the returns, which are not whitened."""
     assert rollout.values is not None
     rewards = token_rewards(rollout, kl)
     if settings.whiten_rewards:
@@ -95,40 +101,43 @@ def with_critic(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tens
 
 
 def to_go(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
-    """REINFORCE: the sum of all rewards from the token on."""
-    return _whitened(
-        losses.advantages.reward_to_go(token_rewards(rollout, kl), rollout.mask, settings.gamma), rollout, settings
-    ), None
+    """Compute REINFORCE's advantages: the sum of all rewards from each token onwards."""
+    returns = losses.advantages.reward_to_go(token_rewards(rollout, kl), rollout.mask, settings.gamma)
+    return _whitened(returns, rollout, settings), None
 
 
 def group_baseline(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
-    """REINFORCE++ with baseline: the score minus its group's mean, whitened over all tokens."""
+    """Compute the advantages of REINFORCE++ with baseline: score minus group mean, whitened over all tokens."""
     centred = losses.advantages.group_relative(rollout.scores, rollout.scored, "none")
-    rewards = token_rewards(rollout, kl if settings.kl_loss == "reward" else 0.0, centred)
-    return losses.advantages.whiten(losses.advantages.reward_to_go(rewards, rollout.mask), rollout.loss_mask), None
+    reward_kl = kl if settings.kl_loss == "reward" else 0.0
+    returns = losses.advantages.reward_to_go(token_rewards(rollout, reward_kl, centred), rollout.mask)
+    return losses.advantages.whiten(returns, rollout.loss_mask), None
 
 
 def group(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
-    """GRPO: the score relative to its group, on every token; with segments, the relative rewards of those that end later."""
+    """Compute GRPO's advantages: the score relative to its group, on every token.
+
+    With segment rewards, a token gets the relative rewards of the segments that end at or after it.
+    """
     if not rollout.segment_ends.any():
         return rollout.per_token(losses.advantages.group_relative(rollout.scores, rollout.scored, settings.scale)), None
     prompts, count = rollout.scores.shape
-    grouped = lambda values: values.view(prompts, count, -1)
     rewards = token_rewards(rollout, 0.0)
     last = losses.token_rewards.placed(rewards.new_ones(prompts * count), rollout.lengths, rewards.shape[1]).bool()
     ends = rollout.of_scored(rollout.segment_ends | last)
-    advantages = losses.advantages.process_relative(grouped(rewards), grouped(ends), grouped(rollout.mask))
+    shape = (prompts, count, -1)
+    advantages = losses.advantages.process_relative(rewards.view(shape), ends.view(shape), rollout.mask.view(shape))
     return rollout.of_scored(advantages.view(prompts * count, -1)), None
 
 
 def left_out(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
-    """RLOO: the response's reward minus the mean reward of the other responses."""
+    """Compute RLOO's advantages: the response's reward minus the mean reward of the group's other responses."""
     rewards = token_rewards(rollout, kl).sum(1).view(rollout.scores.shape)
     return rollout.per_token(losses.advantages.leave_one_out(rewards, rollout.scored)), None
 
 
 def over_greedy(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
-    """ReMax: the response's reward minus the score of the greedy response; 0 where that has no score."""
+    """Compute ReMax's advantages: the response's reward minus the greedy response's score; 0 if that is unscored."""
     assert rollout.greedy_scores is not None
     rewards = token_rewards(rollout, kl).sum(1).view(rollout.scores.shape)
     advantages = rewards - rollout.greedy_scores.unsqueeze(1)
@@ -136,4 +145,6 @@ def over_greedy(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tens
 
 
 def _whitened(advantages: Tensor, rollout: RolloutTensors, settings: Any) -> Tensor:
-    return losses.advantages.whiten(advantages, rollout.loss_mask) if settings.whiten else rollout.of_scored(advantages)
+    if settings.whiten:
+        return losses.advantages.whiten(advantages, rollout.loss_mask)
+    return rollout.of_scored(advantages)

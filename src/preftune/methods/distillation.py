@@ -1,4 +1,4 @@
-"""On-policy distillation: the student answers, and a teacher says for each token what it would have written."""
+"""On-policy distillation (GKD, self-distillation): the student samples, and learns a teacher's token distributions."""
 
 from __future__ import annotations
 
@@ -27,60 +27,75 @@ if TYPE_CHECKING:
 
 
 BETTER = "better_answer"
-"""In `sees`: the answer of the same rollout that the judge likes best."""
+"""Value of `sees`: the highest-scoring response to the prompt in the same rollout."""
 SYSTEM = "system"
-"""In `sees`: the records' system turns."""
+"""Value of `sees`: the records' system turns."""
 NO_JUDGE = "none"
 
 
 class TeacherConfig(Section):
-    """The model that says for each token what it would have written, and what it may see."""
+    """The teacher model and the privileged information that it sees."""
 
     shorthand: ClassVar[str | None] = "model"
 
     model: Text | None = Field(
         None,
-        description="A folder, a Hub id, or the address of a running vLLM server, such as http://127.0.0.1:8000. null = the model "
-        "itself as it was at the start (or `reference`); with `reference_sync: {every: 1, mix: 0.01}` its running average.",
+        description=(
+            "A folder, a Hub id, or the address of a running vLLM server, such as http://127.0.0.1:8000. null = the "
+            "model itself as it was at the start (or `reference`); with `reference_sync: {every: 1, mix: 0.01}` its "
+            "running average."
+        ),
     )
-    models: dict[str, Text] = Field({}, description="Several teachers by name; `column` says which one a record has.")
+    models: dict[str, Text] = Field(
+        {}, description="Several teachers by name; `column` selects the teacher of each record."
+    )
     column: Text = Field("teacher", description="With `models`: the column with the name of the record's teacher.")
     sees: Texts = Field(
         (),
-        description="What the teacher reads and the student does not, one or a list: comment, correction, reference_answer or another "
-        "column; better_answer = the best response of the same rollout; system = the records' system turns.",
+        description=(
+            "Privileged information that only the teacher reads, one name or a list: comment, correction, "
+            "reference_answer or another column; better_answer = the best response of the same rollout; system = the "
+            "records' system turns."
+        ),
     )
     system: Text | None = Field(
         None,
-        description="A guideline that only the teacher reads, as its system turn: a text, or a .txt or .md file. The model learns it.",
+        description=(
+            "A guideline that only the teacher reads, as its system turn: a text, or a .txt or .md file. The model "
+            "learns it."
+        ),
     )
     note: Text | None = Field(
         None,
-        description="The words in which the teacher reads what it `sees`, with the names in braces, such as 'A reader said: {comment}'; "
-        "null = an English sentence for each.",
+        description=(
+            "Template for what the teacher `sees`, with the names in braces, such as 'A reader said: {comment}'; null "
+            "= an English sentence for each."
+        ),
     )
     remote: bool = Field(
         False,
-        description="Allow the address of another machine. Prompts and responses then cross the network without encryption.",
+        description=(
+            "Allow the address of another machine. Prompts and responses then cross the network without encryption."
+        ),
     )
 
     @property
     def addresses(self) -> list[str]:
-        """The teachers that are servers."""
+        """The teachers that are remote servers."""
         return [name for name in (self.model, *self.models.values()) if name is not None and "://" in name]
 
     @property
     def loaded(self) -> list[str]:
-        """The teachers that this machine loads, beside the model itself."""
+        """The teachers that this machine loads in addition to the student."""
         return [name for name in (self.model, *self.models.values()) if name is not None and "://" not in name]
 
     def server(self, address: str) -> VllmConfig:
-        """How a server is asked. Refuses an address that is none, or one elsewhere without `remote`."""
+        """Return the vLLM config of a teacher server. Rejects an invalid address, or a remote one without `remote`."""
         return VllmConfig.model_validate({"urls": (address,), "remote": self.remote})
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """What stands in a note behind the question: all of `sees` but the system turn."""
+        """The entries of `sees` that go into a note after the question: all but the system turn."""
         return tuple(name for name in self.sees if name != SYSTEM)
 
     @model_validator(mode="after")
@@ -108,17 +123,21 @@ class DistillationSettings(GroupSettings):
 
     mix: Share = Field(
         1.0,
-        description="the divergence: 1 = reverse KL (the student keeps to what the teacher finds likely), 0 = forward KL (it learns all "
-        "that the teacher might write), between = generalised Jensen-Shannon divergence",
+        description=(
+            "the divergence: 1 = reverse KL (the student keeps to what the teacher finds likely), 0 = forward KL (it "
+            "learns all that the teacher might write), between = generalised Jensen-Shannon divergence"
+        ),
     )
     compare: Literal["vocabulary", "top", "token"] = Field(
         "vocabulary",
-        description="what is compared at each place: all tokens of the vocabulary; the teacher's `top_k` likeliest ones and the rest "
-        "together; or the sampled token alone, as a reward (policy gradient)",
+        description=(
+            "what is compared at each position: all tokens of the vocabulary; the teacher's `top_k` most likely tokens "
+            "and the rest together; or only the sampled token, as a reward (policy gradient)"
+        ),
     )
     top_k: Positive = Field(20, description="with `compare: top`: how many tokens")
     reward: float = Field(
-        1.0, gt=0, description="with a `judge`: weight of its reward, as in GRPO, beside the teacher's word"
+        1.0, gt=0, description="with a `judge`: weight of its reward, as in GRPO, relative to the teacher's signal"
     )
     responses: Literal["sampled", "given"] = Field(
         "sampled", description="whose tokens are compared: the student's own, or those of the records' best responses"
@@ -126,13 +145,17 @@ class DistillationSettings(GroupSettings):
     hint_limit: float | None = Field(
         None,
         gt=0,
-        description="leave out tokens that only what the teacher `sees` explains: it changes their log-probability by more than so many "
-        "nats. Costs two more passes of the teacher",
+        description=(
+            "leave out tokens that only what the teacher `sees` explains: it changes their log-probability by more "
+            "than so many nats. Costs two more passes of the teacher"
+        ),
     )
     missing_eos: Literal["keep", "subtract", "replace", "mask"] = Field(
         "keep",
-        description="with a `judge`: its score of a response that was cut at `max_new_tokens`: keep it, subtract `missing_eos_penalty`, "
-        "replace it by minus the penalty; mask = leave the response out of the loss",
+        description=(
+            "with a `judge`: its score of a response that was cut at `max_new_tokens`: keep it, subtract "
+            "`missing_eos_penalty`, replace it by minus the penalty; mask = leave the response out of the loss"
+        ),
     )
 
     @model_validator(mode="after")
@@ -148,7 +171,7 @@ class DistillationSettings(GroupSettings):
 
 
 class DistillationConfig(OnlineConfig):
-    """Config of a run that learns from a teacher."""
+    """Config of a distillation run."""
 
     title: ClassVar[str] = "Distillation"
     unused: ClassVar[frozenset[str]] = OnlineConfig.unused | {"advantages"}
@@ -157,7 +180,10 @@ class DistillationConfig(OnlineConfig):
     )
     judge: JudgeConfig = Field(
         JudgeConfig.model_validate({"use": NO_JUDGE}),
-        description="What scores responses beside the teacher: a reward model, a rule, an endpoint, or several parts; none = nothing.",
+        description=(
+            "What scores responses in addition to the teacher: a reward model, a rule, an endpoint, or several parts; "
+            "none = nothing."
+        ),
     )
     teacher: TeacherConfig = Field(
         TeacherConfig.model_validate({}), description="The teacher: a model, and what it may see."
@@ -165,7 +191,7 @@ class DistillationConfig(OnlineConfig):
 
     @property
     def judged(self) -> bool:
-        """Whether a judge gives rewards beside the teacher."""
+        """Whether a judge gives rewards in addition to the teacher."""
         return self.judge.use != NO_JUDGE
 
     @property
@@ -180,11 +206,11 @@ class DistillationConfig(OnlineConfig):
 
     @property
     def every_row(self) -> bool:
-        """The teacher reads the columns."""
+        """Also true if the teacher reads any column."""
         return bool(self.teacher.notes or self.teacher.models) or super().every_row
 
     def reads(self, column: str) -> bool:
-        """The teacher reads some."""
+        """Return whether the run reads this column, including those for the teacher."""
         return (
             column in self.teacher.notes
             or (bool(self.teacher.models) and column == self.teacher.column)
@@ -193,19 +219,21 @@ class DistillationConfig(OnlineConfig):
 
     @property
     def reads_responses(self) -> bool:
-        """Whether the run learns from the responses of its records, not from its own."""
+        """Whether the run trains on the records' responses instead of sampled ones."""
         return bool(self.method.responses == "given")
 
     @model_validator(mode="after")
     def _check_teacher(self) -> DistillationConfig:
-        teacher, method, rollout = self.teacher, self.method, self.rollout
-        sees = teacher.sees or teacher.system
+        teacher = self.teacher
+        method = self.method
+        rollout = self.rollout
+        has_privileged_input = teacher.sees or teacher.system
         why = "`compare: vocabulary` needs one teacher on this machine: set `method.compare: top`"
         refuse(method.compare == "vocabulary" and (teacher.addresses or teacher.models), "method.compare", why)
         why = "a server tells log-probabilities at temperature 1 only: set `rollout.temperature: 1`"
         refuse(teacher.addresses and rollout.temperature != 1, "rollout.temperature", why)
         refuse(
-            method.hint_limit is not None and not sees,
+            method.hint_limit is not None and not has_privileged_input,
             "method.hint_limit",
             "`hint_limit` has no effect: the teacher `sees` nothing more",
         )
@@ -240,16 +268,16 @@ class DistillationConfig(OnlineConfig):
 
 
 def rewards(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
-    """GRPO's advantages of the judge's scores, and with `compare: token` log q - log p of the sampled tokens beside them."""
-    judged = settings.reward * advantages.group(rollout, settings, kl)[0]
+    """Compute GRPO's advantages of the judge's scores, plus log q - log p of sampled tokens with `compare: token`."""
+    from_judge = settings.reward * advantages.group(rollout, settings, kl)[0]
     if settings.compare != "token" or rollout.teacher_logprobs is None:
-        return judged, None
-    taught = rollout.mask if rollout.taught is None else rollout.taught
-    return judged + taught * losses.kl.sampled(rollout.old_logprobs, rollout.teacher_logprobs), None
+        return from_judge, None
+    teacher_mask = rollout.mask if rollout.taught is None else rollout.taught
+    return from_judge + teacher_mask * losses.kl.sampled(rollout.old_logprobs, rollout.teacher_logprobs), None
 
 
 def token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
-    """PPO-clip of the advantages, and the divergence from the teacher where it is compared by more than the sampled token."""
+    """Compute the PPO-clip loss, plus the divergence from the teacher unless only the sampled token is compared."""
     per_token, was_clipped = clip(log_ratio, out, batch, settings)
     if out.divergence is None:
         return per_token, was_clipped
@@ -261,10 +289,14 @@ ROWS = (
         name="distill",
         title="On-policy distillation",
         paper="2306.13649",
-        summary="the model answers, and a teacher says for each token what it would have written: a larger model, or the model itself with "
-        "something more to read",
-        when="Use it to learn from a stronger model with the same vocabulary, to learn a long system prompt by heart, or to learn from "
-        "comments and corrections. It needs no judge.",
+        summary=(
+            "the model samples responses and learns a teacher's distribution at each token; the teacher is a larger "
+            "model, or the model itself with extra context"
+        ),
+        when=(
+            "Use it to learn from a stronger model with the same vocabulary, to internalise a long system prompt "
+            "(context distillation), or to learn from comments and corrections. It needs no judge."
+        ),
         needs="a prompt, and what `teacher.sees` names",
         options=DistillationSettings,
         defaults={"lr": 1e-5, "schedule": "constant", "warmup": 0.0, "rollout": {"n": 1}},

@@ -1,4 +1,4 @@
-"""What a method is: one object with its texts, its settings, and how it learns."""
+"""`Method`: one object with a training method's descriptions, settings and loss; and settings that methods share."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from preftune.methods.record_loss import RecordLoss, never
 
 @dataclass(frozen=True, kw_only=True)
 class Method:
-    """A way to train. Commands, config, checks, docs and reports know of a method only what stands here."""
+    """A training method. Commands, configs, checks, docs and reports know a method only through these fields."""
 
     name: str
     title: str
     paper: str = ""
-    """arXiv id or address; empty where there is no one paper."""
+    """arXiv id or URL; empty if there is no single paper."""
     summary: str
     when: str
     """When to use it, and when not."""
@@ -33,21 +33,24 @@ class Method:
     defaults: dict[str, Any] = field(default_factory=dict)
     """Its defaults for settings that all methods share."""
     aliases: tuple[str, ...] = ()
-    """Names in other tools and papers, lower case; they are answered with this method's name."""
+    """Lower-case names used by other tools and papers. A user who types one is pointed to this method."""
     reference: Callable[[Any], bool] = never
     """Whether it compares the model with a frozen reference model, given the settings."""
     loss: RecordLoss | None = None
-    """For a method that learns from given records: its loss, and what it uses of them."""
+    """For an offline method: its loss, and which parts of the records it uses."""
     policy_gradient: PolicyGradient | None = None
-    """For a method that learns from responses that the policy samples: their advantages, and its loss."""
+    """For an online method, which trains on the policy's samples: its advantages and its loss."""
     prepare: str | Callable[..., Any] = "preftune.training.records:RecordRun"
-    """What prepares and trains a run, given method, config and processes: a `PreparedRun`, or `module:name` of one, imported only then."""
+    """Prepares and trains a run, given method, config and processes.
+
+    A `PreparedRun`, or the `module:name` of one, which is imported lazily.
+    """
     config_base: type[RunConfig] = RunConfig
-    """What its config has beside `options`."""
+    """The base class of its config, which holds everything but `options`."""
 
     @cached_property
     def config(self) -> type[RunConfig]:
-        """The class of this method's config."""
+        """This method's config class."""
         return run_config(
             self.options, {**self.defaults, "use": self.name}, base=self.config_base, uses_reference=self.reference
         )
@@ -63,8 +66,10 @@ Beta = Annotated[float, Field(gt=0.0, description=KL_PENALTY)]
 Freeze = Annotated[
     bool,
     Field(
-        description="keep the language model as it is: what it makes of the records is computed once, and only the score head learns, in "
-        "seconds; then `lr` is 0.003, `epochs` 10 and `prompts_per_step` 64 unless you set them"
+        description=(
+            "freeze the language model: its features of the records are computed once and only the score head is "
+            "trained, in seconds; then `lr` is 0.003, `epochs` 10 and `prompts_per_step` 64 unless you set them"
+        )
     ),
 ]
 """A setting of reward models."""
@@ -73,7 +78,9 @@ Confidence = Annotated[
     Field(
         ge=0.0,
         lt=1.0,
-        description="for labels of a weaker model: weight of the model's own confident labels beside the given ones; 0 is off",
+        description=(
+            "for labels of a weaker model: weight of the model's own confident labels beside the given ones; 0 is off"
+        ),
     ),
 ]
 """A setting of reward models."""

@@ -1,4 +1,7 @@
-"""Online methods: the policy answers prompts, a judge scores the answers, and the policy learns from them."""
+"""Online RL methods and their settings: PPO, REINFORCE, REINFORCE++, GRPO, GSPO, CISPO, RLOO and ReMax.
+
+The policy samples responses, a judge scores them, and the policy is trained on them.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,9 @@ class OnlineSettings(Section):
     kl_target: float | None = Field(
         None,
         gt=0,
-        description="adaptive KL controller (1909.08593): change `kl` so that the KL per response, in nats, stays near this",
+        description=(
+            "adaptive KL controller (1909.08593): change `kl` so that the KL per response, in nats, stays near this"
+        ),
     )
     kl_horizon: Positive = Field(
         10000, description="responses over which the adaptive KL controller reacts: larger is slower"
@@ -48,13 +53,17 @@ class OnlineSettings(Section):
     entropy: float = Field(0.0, ge=0, description="weight of the entropy bonus")
     missing_eos: Literal["keep", "subtract", "replace", "mask"] = Field(
         "subtract",
-        description="score of a response that was cut off at `max_new_tokens`: keep it, subtract `missing_eos_penalty`, replace it "
-        "by minus the penalty, or mask the response out of the loss",
+        description=(
+            "score of a response that was cut off at `max_new_tokens`: keep it, subtract `missing_eos_penalty`, "
+            "replace it by minus the penalty, or mask the response out of the loss"
+        ),
     )
     missing_eos_penalty: float = Field(1.0, ge=0, description="the penalty for `missing_eos`")
     overlong: Positive | None = Field(
         None,
-        description="length penalty (DAPO, 2503.14476): it grows from 0 to 1 over this many last tokens before `max_new_tokens`",
+        description=(
+            "length penalty (DAPO, 2503.14476): it grows from 0 to 1 over this many last tokens before `max_new_tokens`"
+        ),
     )
     reward_clip: float | None = Field(None, gt=0, description="clip scores to the range from minus this to this")
     normalise: Literal["none", "running"] = Field(
@@ -65,17 +74,24 @@ class OnlineSettings(Section):
     target_kl: float | None = Field(
         None,
         gt=0,
-        description="skip the rest of a rollout's steps once the approximate KL from the policy that sampled it is above this",
+        description=(
+            "skip the rest of a rollout's steps once the approximate KL from the policy that sampled it is above this"
+        ),
     )
     old_logprobs: Literal["auto", "recomputed", "rollout"] = Field(
         "auto",
-        description="old log-probabilities in the policy ratio: recomputed by the training model, or those of the sampler (rollout); "
-        "auto = recomputed, without an extra pass where a rollout makes only one step",
+        description=(
+            "old log-probabilities in the policy ratio: recomputed by the training model, or those of the sampler "
+            "(rollout); auto = recomputed, without an extra pass where a rollout makes only one step"
+        ),
     )
     importance_cap: float | None = Field(
         None,
         gt=0,
-        description="correct for differences between sampler and training model: weigh each token by its probability ratio, at most this",
+        description=(
+            "correct for differences between sampler and training model: weigh each token by its probability ratio, at "
+            "most this"
+        ),
     )
 
     @model_validator(mode="after")
@@ -124,13 +140,17 @@ class PPOSettings(WhitenSettings):
 
     objective: Literal["clip", "penalty"] = Field(
         "clip",
-        description="how the policy is kept close to the one that sampled: clip the ratio, or add a KL penalty to the loss",
+        description=(
+            "how the policy is kept close to the one that sampled: clip the ratio, or add a KL penalty to the loss"
+        ),
     )
     penalty: float = Field(1.0, gt=0, description="with `objective: penalty`: initial coefficient of the penalty")
     penalty_target: float = Field(
         0.01,
         gt=0,
-        description="with `objective: penalty`: target KL of an update; the coefficient is doubled above it and halved below",
+        description=(
+            "with `objective: penalty`: target KL of an update; the coefficient is doubled above it and halved below"
+        ),
     )
     lam: Share = Field(0.95, description="GAE lambda: lower relies more on the critic, higher on the rewards")
     k_step: Positive | None = Field(None, description="use k-step returns instead of GAE, with this k")
@@ -145,8 +165,10 @@ class PPOSettings(WhitenSettings):
     )
     critic: Text = Field(
         "auto",
-        description="initial critic (value model): a model, policy = a copy of the policy, shared = a value head on the policy itself; "
-        "auto = the reward model in `judge` if it has the policy's tokenizer, else policy",
+        description=(
+            "initial critic (value model): a model, policy = a copy of the policy, shared = a value head on the policy "
+            "itself; auto = the reward model in `judge` if it has the policy's tokenizer, else policy"
+        ),
     )
     critic_lr: Annotated[float, Field(gt=0)] | None = Field(
         None, description="peak learning rate of the critic; null = 9 times `lr`"
@@ -155,7 +177,10 @@ class PPOSettings(WhitenSettings):
 
     @model_validator(mode="after")
     def _check_objective_and_critic(self) -> PPOSettings:
-        unused = ("penalty", "penalty_target") if self.objective == "clip" else ("clip", "clip_high", "dual_clip")
+        if self.objective == "clip":
+            unused: tuple[str, ...] = ("penalty", "penalty_target")
+        else:
+            unused = ("clip", "clip_high", "dual_clip")
         name = next(filter(self.changed, unused), None)
         refuse(name, f"method.{name}", t("`{name}` has no effect with `objective: {objective}`", name, self.objective))
         refuse(self.k_step is not None and self.changed("lam"), "method.lam", "`lam` has no effect with `k_step`")
@@ -180,25 +205,35 @@ class BaselineSettings(ClipSettings):
 
 
 class GroupSettings(ClipSettings):
-    """Settings of GRPO and its relatives."""
+    """Settings of GRPO and its variants."""
 
     kl: KL = 0.0
     kl_loss: Literal["k2", "k3", "k3_is"] = Field(
         "k3",
-        description="KL estimator in the loss: k3 as in the paper, k2 with the exact gradient, k3_is with importance weights as in TRL",
+        description=(
+            "KL estimator in the loss: k3 as in the paper, k2 with the exact gradient, k3_is with importance weights "
+            "as in TRL"
+        ),
     )
     scale: Literal["group", "batch", "none"] = Field(
         "group",
-        description="standard deviation that advantages are divided by: of the prompt's group, of the whole rollout, or none",
+        description=(
+            "standard deviation that advantages are divided by: of the prompt's group, of the whole rollout, or none"
+        ),
     )
     loss_average: Literal["token", "response", "budget"] = Field(
         "token",
-        description="how token losses are averaged: over all tokens (DAPO), per response first (GRPO paper), or divided by "
-        "`max_new_tokens` (Dr. GRPO)",
+        description=(
+            "how token losses are averaged: over all tokens (DAPO), per response first (GRPO paper), or divided by "
+            "`max_new_tokens` (Dr. GRPO)"
+        ),
     )
     redraw: Annotated[int, Field(ge=0)] = Field(
         0,
-        description="dynamic sampling (DAPO): replace prompts whose responses all have the same score, up to this many times; 0 = off",
+        description=(
+            "dynamic sampling (DAPO): replace prompts whose responses all have the same score, up to this many times; "
+            "0 = off"
+        ),
     )
 
 
@@ -236,12 +271,12 @@ online_method = partial(
     prepare="preftune.training.online.prepare:OnlineRun",
     config_base=OnlineConfig,
 )
-"""Makes a method with a `policy_gradient`."""
+"""Create a `Method` with a `policy_gradient`."""
 
 
-def _defaults(n: int, **more: Any) -> dict[str, Any]:
-    """Defaults that all online methods share, with `n` responses per prompt."""
-    return {"lr": 1e-6, "schedule": "constant", "warmup": 0.0, "rollout": {"n": n}, **more}
+def _defaults(n: int, **overrides: Any) -> dict[str, Any]:
+    """Return the defaults that all online methods share, with `n` responses per prompt."""
+    return {"lr": 1e-6, "schedule": "constant", "warmup": 0.0, "rollout": {"n": n}, **overrides}
 
 
 ROWS = (
@@ -250,8 +285,10 @@ ROWS = (
         title="PPO",
         paper="1707.06347",
         summary="trains on its own responses with a clipped policy gradient and a critic (value model)",
-        when="Use it with a reward model or judge, where single tokens should get credit. It has the most settings; `grpo` and `rloo` are "
-        "simpler.",
+        when=(
+            "Use it with a reward model or judge, where single tokens should get credit. It has the most settings; "
+            "`grpo` and `rloo` are simpler."
+        ),
         options=PPOSettings,
         defaults=_defaults(1, rollout={"n": 1, "prompts": 64}),
         aliases=("rlhf", "actor_critic"),
@@ -283,8 +320,10 @@ ROWS = (
         title="REINFORCE++ with baseline",
         paper="2501.03262",
         summary="scores minus their group's mean, normalised over the whole rollout, with PPO's clipping",
-        when="Use it like `grpo`. It divides by the standard deviation of the whole rollout, so very easy and very hard prompts don't "
-        "get large advantages.",
+        when=(
+            "Use it like `grpo`. It divides by the standard deviation of the whole rollout, so very easy and very hard "
+            "prompts don't get large advantages."
+        ),
         options=BaselineSettings,
         defaults=_defaults(4),
         aliases=("reinforce_plus_plus_baseline", "reinforce_baseline"),
@@ -300,8 +339,11 @@ ROWS = (
         title="GRPO",
         paper="2402.03300",
         summary="compares several responses to a prompt with each other, so it needs no critic",
-        when="Use it with rules that can check an answer (mathematics, formats). The defaults average losses as DAPO does (2503.14476); "
-        "`method.loss_average: response` is the GRPO paper, `budget` with `scale: none` is Dr. GRPO.",
+        when=(
+            "Use it with rules that can check an answer (mathematics, formats). The defaults average losses as DAPO "
+            "does (2503.14476); `method.loss_average: response` is the GRPO paper, `budget` with `scale: none` is Dr. "
+            "GRPO."
+        ),
         options=GroupSettings,
         defaults=_defaults(8),
         aliases=("dapo", "dr_grpo", "group_relative"),

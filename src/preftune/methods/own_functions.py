@@ -1,4 +1,4 @@
-"""Functions of the user's own in a method. Their parameters with a default become settings of the method."""
+"""Custom advantage functions and logits processors. Their parameters with defaults become settings of the method."""
 
 from __future__ import annotations
 
@@ -20,50 +20,56 @@ if TYPE_CHECKING:
 
 
 def with_settings(method: Method, word: str) -> tuple[Callable[..., Any], Method]:
-    """The function that the word names, and the method with its settings: parameters with a number, a text or a truth as their default."""
+    """Load the function that `word` (`file.py:function`) names, and return it and the method with its settings added.
+
+    Parameters whose default is a number, a string or a boolean become settings.
+    """
     function = load(word, "function")
     if not callable(function):
         raise UserError("this is no function", where=word, fix="Give the name of one: file.py:function.")
-    new: dict[str, Any] = {
-        one.name: (type(one.default), Field(one.default, description=t("setting of {word}", word)))
-        for one in inspect.signature(function).parameters.values()
-        if isinstance(one.default, bool | int | float | str) and one.name not in method.options.model_fields
-    }
-    options = create_model(method.options.__name__, __base__=method.options, **new) if new else method.options
+    options = method.options
+    new_fields: dict[str, Any] = {}
+    for name, parameter in inspect.signature(function).parameters.items():
+        default = parameter.default
+        if isinstance(default, bool | int | float | str) and name not in options.model_fields:
+            new_fields[name] = (type(default), Field(default, description=t("setting of {word}", word)))
+    if new_fields:
+        options = create_model(options.__name__, __base__=options, **new_fields)
     return function, replace(method, options=options)
 
 
 def with_advantages(method: Method, word: str) -> Method:
-    """The method with advantages that the function makes of the scores [G, N] of each prompt's responses."""
+    """Return the method with a custom function that computes advantages from each prompt's [G, N] scores."""
     function, method = with_settings(method, word)
-    own = method.policy_gradient
-    assert own is not None
+    policy_gradient = method.policy_gradient
+    assert policy_gradient is not None
     _require(function, ["scores"], method, word)
-    if own.critic:
+    if policy_gradient.critic:
         raise UserError(
             t("{title} takes its advantages from a critic", t(method.title)), where=word, fix="Take grpo or reinforce."
         )
 
     def advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, None]:
-        rewards = token_rewards(rollout, kl if own.kl_in_reward(settings) else 0.0).sum(1).view(rollout.scores.shape)
-        made = function(rewards.masked_fill(~rollout.scored, float("nan")), **settings_for(function, settings))
-        if getattr(made, "shape", None) != rewards.shape:
+        reward_kl = kl if policy_gradient.kl_in_reward(settings) else 0.0
+        rewards = token_rewards(rollout, reward_kl).sum(1).view(rollout.scores.shape)
+        result = function(rewards.masked_fill(~rollout.scored, float("nan")), **settings_for(function, settings))
+        if getattr(result, "shape", None) != rewards.shape:
             what = t("the function must return a number for each score, {shape}", [*rewards.shape])
             raise UserError(what, where=word)
-        return rollout.per_token(made.masked_fill(~rollout.scored, 0.0)), None
+        return rollout.per_token(result.masked_fill(~rollout.scored, 0.0)), None
 
-    return replace(method, policy_gradient=replace(own, advantages=advantages, greedy=False))
+    return replace(method, policy_gradient=replace(policy_gradient, advantages=advantages, greedy=False))
 
 
 def with_logits(method: Method, word: str) -> Method:
-    """The method with the settings of a function that changes the logits, which the sampler calls."""
+    """Return the method with the settings of a custom logits processor, which the sampler calls."""
     function, method = with_settings(method, word)
     _require(function, ["logits", "responses"], method, word)
     return method
 
 
-def _require(function: Callable[..., Any], first: Sequence[str], method: Method, word: str) -> None:
-    """Raise UserError unless the function takes these parameters first, and then settings of the method."""
+def _require(function: Callable[..., Any], first: Sequence[str], method: Method, spec: str) -> None:
+    """Raise UserError unless the function takes the `first` parameters, followed only by settings of the method."""
     names = [*inspect.signature(function).parameters]
     if names[: len(first)] != first or not {*names[len(first) :]} <= method.options.model_fields.keys():
         what = t(
@@ -71,4 +77,4 @@ def _require(function: Callable[..., Any], first: Sequence[str], method: Method,
             ", ".join(first),
             ", ".join(names),
         )
-        raise UserError(what, where=word)
+        raise UserError(what, where=spec)

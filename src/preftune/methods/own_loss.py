@@ -1,4 +1,4 @@
-"""A method with a loss of the user's own in the place of its formula."""
+"""Custom losses: replace a method's pairwise formula, or its whole batch loss, with a user's function."""
 
 from __future__ import annotations
 
@@ -25,20 +25,24 @@ if TYPE_CHECKING:
 
 PAIR = ("chosen", "rejected")
 MARGIN = "margin"
-"""The column that says by how much a response is better: each pair of a record has its own."""
+"""The column with the strength of a preference. Unlike other columns, it has one value per pair."""
 WHOLE = ("outputs", "batch", "settings")
 REPLACED = ("function", "formula", "with_formula", "first_loss", "advise")
-"""Parts of a `RecordLoss` that a loss of the user's own replaces."""
+"""Fields of `RecordLoss` that a custom loss replaces."""
 
 
 def with_loss(method: Method, word: str) -> Method:
-    """The method with the loss that the word names. Parameters of the function that have a default are settings of the method, too.
+    """Return the method with the custom loss that `word` (`file.py:function`) names.
 
-    Before the run it says which settings have no effect with that. Raises UserError where the function does not fit to the method.
+    Parameters of the function that have a default become settings of the method. Before the run, the method reports the
+    settings that no longer have an effect.
+    Raises UserError if the function doesn't fit the method.
     """
     function, method = with_settings(method, word)
     assert method.loss is not None
-    parameters, select = inspect.signature(function).parameters, method.loss.select_responses
+    parameters = inspect.signature(function).parameters
+    required = [name for name, parameter in parameters.items() if parameter.default is parameter.empty]
+    select = method.loss.select_responses
     if tuple(parameters)[:2] == PAIR:
         columns = [name for name in parameters if name not in (*PAIR, *method.options.model_fields)]
         loss = _of_pairs(method, method.loss, function, columns, word)
@@ -46,11 +50,10 @@ def with_loss(method: Method, word: str) -> Method:
         why = f"{word} takes {{!r}}: there is no number in a column of this name, and no such setting ({known})"
         select = _with_columns(select, columns, why)
         unread = _read_by(method.loss.formula) - {*parameters}
-    elif len(needed := [one for one in parameters.values() if one.default is one.empty]) == len(WHOLE):
-        loss = _of_batch(
-            method.loss, function, [name for name in parameters if name not in (one.name for one in needed)]
-        )
-        kept = [getattr(method.loss, part.name) for part in fields(RecordLoss) if part.name not in REPLACED]
+    elif len(required) == len(WHOLE):
+        optional = [name for name in parameters if name not in required]
+        loss = _of_batch(method.loss, function, optional)
+        kept = [getattr(method.loss, field.name) for field in fields(RecordLoss) if field.name not in REPLACED]
         unread = _read_by(method.loss.function) - _read_by(function, type(function).__call__, method.reference, *kept)
     else:
         what = t(
@@ -62,108 +65,128 @@ def with_loss(method: Method, word: str) -> Method:
 
     def advise(records: object, settings: Any) -> str | None:
         names = ", ".join(f"`method.{name}`" for name in sorted(unread & settings.model_fields_set))
+        if not names:
+            return None
         line = (
             "{names}: no effect on the loss, because {word} takes the place of what reads this, and does not read it."
         )
-        return t(line, names, word) if names else None
+        return t(line, names, word)
 
-    own = replace(
+    custom = replace(
         method.loss, function=loss, select_responses=select, first_loss=lambda records, settings: None, advise=advise
     )
-    return replace(method, loss=own)
+    return replace(method, loss=custom)
 
 
 def _of_pairs(
-    method: Method, loss: RecordLoss, function: Callable[..., Any], columns: Sequence[str], word: str
+    method: Method, loss: RecordLoss, function: Callable[..., Any], columns: Sequence[str], spec: str
 ) -> LossFunction:
+    """Return the method's batch loss with `function` as the loss of a pair."""
     with_formula = loss.with_formula
     if with_formula is None:
         raise UserError(
             t("{title} compares no pairs", method.title),
-            where=word,
+            where=spec,
             fix=t("Write the loss as f({parameters}).", ", ".join(WHOLE)),
         )
     names = [name for name in inspect.signature(function).parameters if name not in (*PAIR, *columns)]
 
-    def own(outputs: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Metrics]:
-        named = {name: getattr(settings, name) for name in names} | {name: _column(batch, name) for name in columns}
-        return with_formula(lambda chosen, rejected, _: function(chosen, rejected, **named))(outputs, batch, settings)
+    def custom_loss(outputs: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Metrics]:
+        arguments = {name: getattr(settings, name) for name in names}
+        arguments |= {name: _column(batch, name) for name in columns}
 
-    return own
+        def formula(chosen: Tensor, rejected: Tensor, _: Any) -> Tensor:
+            return function(chosen, rejected, **arguments)
+
+        return with_formula(formula)(outputs, batch, settings)
+
+    return custom_loss
 
 
 def _column(batch: Batch, name: str) -> Tensor:
-    """The column's numbers, in a shape that fits to the pairs [G, N, N]; zeros for records that are only made to measure a step."""
+    """Return the column's values, broadcastable to the [G, N, N] pairs.
+
+    Dummy records, which are only created to measure a step, get zeros.
+    """
     if name == MARGIN:
-        return batch.preference * 0 if batch.margin is None else batch.margin
-    return batch.numbers[name][:, None, None] if name in batch.numbers else batch.preference * 0
+        if batch.margin is not None:
+            return batch.margin
+    elif name in batch.numbers:
+        return batch.numbers[name][:, None, None]
+    return batch.preference * 0
 
 
 Select = Callable[["TokenizedRecord", Any], "TokenizedRecord | str"]
 
 
 def _with_columns(select: Select, columns: Sequence[str], reason: str) -> Select:
-    """The same selection of records that have a number in each of the columns; the reason names the one that is missing."""
+    """Wrap `select` to skip records without a number in each of the columns; `reason` names the missing column."""
+    if not columns:
+        return select
 
-    def selected(record: TokenizedRecord, settings: Any) -> TokenizedRecord | str:
-        known = {name: _number(record.meta.get(name)) for name in columns if name != MARGIN}
-        numbers = {name: number for name, number in known.items() if number is not None}
-        lacking = [name for name in known if name not in numbers]
+    def select_with_columns(record: TokenizedRecord, settings: Any) -> TokenizedRecord | str:
+        parsed = {name: _number(record.meta.get(name)) for name in columns if name != MARGIN}
+        numbers = {name: number for name, number in parsed.items() if number is not None}
+        missing = [name for name in parsed if name not in numbers]
         if MARGIN in columns and record.margin is None:
-            lacking.append(MARGIN)
-        if lacking:
-            return reason.format(lacking[0])
-        chosen = select(record, settings)
-        return chosen if isinstance(chosen, str) else replace(chosen, numbers=numbers)
+            missing.append(MARGIN)
+        if missing:
+            return reason.format(missing[0])
+        selected = select(record, settings)
+        if isinstance(selected, str):
+            return selected
+        return replace(selected, numbers=numbers)
 
-    return selected if columns else select
+    return select_with_columns
 
 
 def _number(value: Any) -> float | None:
     try:
-        return number if math.isfinite(number := float(value)) else None
+        number = float(value)
     except (TypeError, ValueError):
         return None
+    return number if math.isfinite(number) else None
 
 
 def _of_batch(loss: RecordLoss, function: Callable[..., Any], names: Sequence[str]) -> LossFunction:
-    def own(outputs: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Metrics]:
-        """The function's loss, with the method's metrics and those that the function returns beside the loss."""
+    """Return `function` as a batch loss that reports the method's metrics and any that the function returns."""
+
+    def custom_loss(outputs: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Metrics]:
         import torch
 
         result = function(outputs, batch, settings, **{name: getattr(settings, name) for name in names})
-        value, metrics = result if isinstance(result, tuple) else (result, {})
+        if not isinstance(result, tuple):
+            result = (result, {})
+        value, metrics = result
         with torch.no_grad():
             return value, loss.function(outputs, batch, settings)[1] | metrics
 
-    return own
+    return custom_loss
 
 
-def _read_by(*code: Any) -> set[str]:
-    """The names of all attributes that functions read, and the functions that they use."""
-    waiting, seen, names = [*code], list[Any](), set[str]()
-    while waiting:
-        thing = waiting.pop()
-        if isinstance(thing, partial):
-            waiting += [thing.func, *thing.args]
-        elif inspect.isfunction(thing) and thing not in seen:
-            seen.append(thing)
-            used = {
-                name
-                for part in _parts(thing.__code__)
-                for name in (*part.co_names, *part.co_consts)
-                if isinstance(name, str)
-            }
-            waiting += [thing.__globals__.get(name) for name in used] + [
-                cell.cell_contents for cell in thing.__closure__ or ()
-            ]
+def _read_by(*functions: Any) -> set[str]:
+    """Return the names of all attributes that these functions read, directly or through the functions they use."""
+    pending = [*functions]
+    visited: list[Any] = []
+    names: set[str] = set()
+    while pending:
+        function = pending.pop()
+        if isinstance(function, partial):
+            pending += [function.func, *function.args]
+        elif inspect.isfunction(function) and function not in visited:
+            visited.append(function)
+            used: set[str] = set()
+            for code in _parts(function.__code__):
+                used.update(name for name in (*code.co_names, *code.co_consts) if isinstance(name, str))
+            pending += [function.__globals__.get(name) for name in used]
+            pending += [cell.cell_contents for cell in function.__closure__ or ()]
             names |= used
     return names
 
 
 def _parts(code: CodeType) -> Iterator[CodeType]:
-    """The code of a function and of the functions inside it."""
+    """Yield the code object of a function and those of the functions nested in it."""
     yield code
-    for part in code.co_consts:
-        if inspect.iscode(part):
-            yield from _parts(part)
+    for constant in code.co_consts:
+        if inspect.iscode(constant):
+            yield from _parts(constant)

@@ -1,7 +1,8 @@
-"""What online methods learn from a rollout: advantages, and a loss per token with KL, entropy and value loss beside it.
+"""The policy gradient loss of online methods: a per-token surrogate loss plus KL, entropy and value terms.
 
-`batch.token_values` holds what the rollout recorded of each response token: `old_logprobs` (of the policy that sampled it, by the training
-model), `sampler_logprobs` (the same, as the sampler gave them), `reference_logprobs`, `advantages`, with a critic `values` and `returns`.
+`batch.token_values` holds what the rollout recorded for each response token: `old_logprobs` (under the policy that
+sampled it, computed by the training model), `sampler_logprobs` (the same, as reported by the sampler),
+`reference_logprobs`, `advantages`, and with a critic `values` and `returns`.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ if TYPE_CHECKING:
     from preftune.losses.metrics import Metrics
 
 TokenLoss: TypeAlias = "Callable[[Tensor, Outputs, Batch, Any], tuple[Tensor, Tensor]]"
-"""[M] log ratio of policy and old policy, outputs, batch and settings -> [M] losses, and [M] which of them were clipped."""
+"""[M] log-ratio of policy and old policy, outputs, batch and settings -> [M] losses, and [M] which were clipped."""
 
 UNLIKELY = math.log(0.01)
-"""A token that the teacher gives less than 1% is one that it would not have written; what it says of the next ones is unsure."""
+"""The teacher would not have written a token below 1% probability, so its later predictions are unreliable."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,18 +41,18 @@ class PolicyGradient:
     advantages: Advantages
     token_loss: TokenLoss
     reduction: Reduction = by_token
-    """Unless `loss_average` in the settings says another."""
+    """How token losses are averaged, unless the `loss_average` setting overrides it."""
     critic: bool = False
-    """Whether a critic learns beside the policy."""
+    """Whether a critic is trained with the policy."""
     greedy: bool = False
     """Whether the greedy response to each prompt is scored too, as the baseline."""
     group: bool = False
-    """Whether the responses to a prompt are compared with each other, so that it needs two or more."""
+    """Whether the responses to a prompt are compared with each other, which needs two or more."""
     kl_in_reward: Callable[[Any], bool] = always
     """Whether the KL term is in the reward, given the settings; else it is in the loss."""
 
     def loss(self, settings: Any, max_new_tokens: int) -> RecordLoss:
-        """The loss on the records of a rollout."""
+        """Return the loss on the records of a rollout."""
         reductions = {
             None: self.reduction,
             "token": by_token,
@@ -63,7 +64,7 @@ class PolicyGradient:
 
 
 def by_budget(budget: int) -> Reduction:
-    """Token losses are summed and divided by `budget` tokens per response (Dr. GRPO, 2503.20783)."""
+    """Return the reduction that divides summed token losses by `budget` tokens per response (Dr. GRPO, 2503.20783)."""
 
     def weights(records: Sequence[TokenizedRecord], totals: Totals) -> np.ndarray:
         return by_token(records, totals) * (totals.tokens / (max(totals.responses, 1) * budget))
@@ -72,9 +73,13 @@ def by_budget(budget: int) -> Reduction:
 
 
 def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Metrics]:
-    """sum_t w_t (token_loss_t + kl_coefficient KL_t - entropy_weight H_t + value_weight value_loss_t), and the metrics."""
+    """Compute the policy gradient loss and its metrics.
+
+    L = sum_t w_t (token_loss_t + kl_coefficient KL_t - entropy_weight H_t + value_weight value_loss_t)
+    """
     assert out.token_logprobs is not None and out.entropy is not None and out.coefficients is not None
-    logprobs, rollout = out.token_logprobs, batch.token_values
+    logprobs = out.token_logprobs
+    rollout = batch.token_values
     counts = batch.token_weight > 0
     first_step = "old_logprobs" not in rollout  # then the policy is still the one that sampled
     old_logprobs = logprobs.detach() if first_step else rollout["old_logprobs"]
@@ -89,7 +94,8 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
     }
     if out.divergence is not None:
         metrics["divergence"] = mean_over(out.divergence, counts)
-    if (teacher := rollout.get("teacher_logprobs", out.teacher_logprobs)) is not None:
+    teacher = rollout.get("teacher_logprobs", out.teacher_logprobs)
+    if teacher is not None:
         metrics["teacher_gap"] = mean_over(logprobs - teacher, counts)
         metrics["teacher_unsure"] = mean_over((teacher < UNLIKELY).float(), counts)
     if first_step and "sampler_logprobs" in rollout:
@@ -113,7 +119,7 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
     if settings.entropy:
         per_token = per_token - settings.entropy * out.entropy
     loss = (batch.token_weight * per_token).sum()
-    metrics["policy_loss"] = (loss.detach(), batch.prompt_weight.sum())  # a sum over micro-batches, shown as it is
+    metrics["policy_loss"] = (loss.detach(), batch.prompt_weight.sum())  # reported as the sum over micro-batches
     if out.values is not None:
         errors = losses.policy_gradient.value_loss(
             out.values, rollout["values"], rollout["returns"], settings.value_clip
@@ -124,7 +130,7 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
 
 
 def _kl_per_response(log_ratio: Tensor, counts: Tensor, batch: Batch) -> Metrics:
-    """KL from the reference per token and per response, from [M] log ratios."""
+    """Compute the KL from the reference per token and per response, from [M] log-ratios."""
     log_ratio = log_ratio.clamp(-20, 20) * counts
     responses = (batch.per_response(counts.float()) > 0).sum()
     return {
@@ -135,14 +141,14 @@ def _kl_per_response(log_ratio: Tensor, counts: Tensor, batch: Batch) -> Metrics
 
 
 def clip(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
-    """PPO-clip per token."""
+    """Compute the per-token PPO-clip loss, and which tokens were clipped."""
     return losses.policy_gradient.clipped(
         log_ratio, batch.token_values["advantages"], settings.clip, settings.clip_high, settings.dual_clip
     )
 
 
 def clip_or_penalty(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
-    """PPO-clip, or PPO with a KL penalty."""
+    """Compute the PPO-clip loss, or PPO's loss with a KL penalty, as `settings.objective` selects."""
     if settings.objective == "clip":
         return clip(log_ratio, out, batch, settings)
     assert out.coefficients is not None
@@ -153,7 +159,7 @@ def clip_or_penalty(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any
 
 
 def clip_response(mean: bool) -> TokenLoss:
-    """PPO-clip with the ratio of whole responses: of the mean log ratio of their tokens (GSPO), or of the sum (RLOO)."""
+    """Return PPO-clip with sequence-level ratios: from the mean log-ratio of the tokens (GSPO), or the sum (RLOO)."""
 
     def token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
         log_ratio = losses.policy_gradient.sequence_log_ratio(log_ratio, batch.response, batch.present.numel(), mean)
@@ -163,7 +169,7 @@ def clip_response(mean: bool) -> TokenLoss:
 
 
 def clip_importance(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
-    """CISPO: REINFORCE with a clipped importance weight."""
+    """Compute the CISPO loss: REINFORCE with a clipped importance weight."""
     assert out.token_logprobs is not None
     high = settings.clip if settings.clip_high is None else settings.clip_high
     return losses.policy_gradient.cispo(
@@ -172,7 +178,7 @@ def clip_importance(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any
 
 
 def plain(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
-    """REINFORCE."""
+    """Compute the REINFORCE loss, which clips no token."""
     assert out.token_logprobs is not None
     per_token = losses.policy_gradient.reinforce(out.token_logprobs, batch.token_values["advantages"])
     return per_token, per_token.new_zeros(per_token.shape).bool()

@@ -57,7 +57,7 @@ class DPOOptions(ReferenceOptions):
 
 
 class NoisyDPOOptions(DPOOptions):
-    """DPO for labels of which some are wrong."""
+    """DPO for noisy labels."""
 
     epsilon: float = Field(0.1, gt=0.0, lt=0.5, description="share of the preferences that are wrong")
 
@@ -166,17 +166,17 @@ class ORPOOptions(WithoutReference):
 # ---------------------------------------------------------------- what is compared of a pair
 
 Compared: TypeAlias = "Callable[[Outputs, Batch, Any], Tensor]"
-"""From what the models computed, the batch and the settings to a number for each response, [G, N]."""
+"""Model outputs, batch and settings -> the [G, N] values of the responses that a pair loss compares."""
 
 
 def _logp(out: Outputs, batch: Batch, options: Any) -> Tensor:
-    """log π(y|x)"""
+    """Return log π(y|x)."""
     assert out.token_logprobs is not None
     return batch.per_response(out.token_logprobs)
 
 
 def _log_ratio(out: Outputs, batch: Batch, options: ReferenceOptions) -> Tensor:
-    """log π(y|x)/π_ref(y|x)"""
+    """Return log π(y|x)/π_ref(y|x)."""
     if options.reference_free:
         return _logp(out, batch, options)
     assert out.reference_logprobs is not None
@@ -184,13 +184,17 @@ def _log_ratio(out: Outputs, batch: Batch, options: ReferenceOptions) -> Tensor:
 
 
 def _divergence(out: Outputs, batch: Batch, options: DPOOptions) -> Tensor:
-    """log π(y|x)/π_ref(y|x), or what another divergence than the reverse KL has in its place."""
+    """Return log π(y|x)/π_ref(y|x), or its f-DPO replacement for a divergence other than the reverse KL."""
     return losses.dpo.divergence(_log_ratio(out, batch, options), options.f_divergence, options.alpha or 0.5)
 
 
 def _mean(values: Compared) -> Compared:
-    """The same divided by the response's length in tokens."""
-    return lambda out, batch, options: values(out, batch, options) / batch.length.clamp(min=1)
+    """Wrap `values` to divide by the response's length in tokens."""
+
+    def length_normalised(out: Outputs, batch: Batch, options: Any) -> Tensor:
+        return values(out, batch, options) / batch.length.clamp(min=1)
+
+    return length_normalised
 
 
 def _log_odds(out: Outputs, batch: Batch, options: Any) -> Tensor:
@@ -216,34 +220,37 @@ def _ipo(chosen: Tensor, rejected: Tensor, options: IPOOptions) -> Tensor:
 
 
 def _loss(compared: Compared, formula: Formula, out: Outputs, batch: Batch, options: Any) -> tuple[Tensor, Metrics]:
-    """The mean of `formula(chosen, rejected, options)` over each prompt's pairs, plus the best response's SFT loss.
+    """Compute the mean of `formula(chosen, rejected, options)` over each prompt's pairs, plus the optional SFT loss.
 
-    `chosen` and `rejected` are what is `compared` of the two responses. In the metrics a response's reward is `beta` times that.
+    `chosen` and `rejected` are the `compared` values of the two responses; the SFT loss is on the best response. In the
+    metrics, a response's reward is `beta` times its compared value.
     """
-    values, logp, pairwise = compared(out, batch, options), _logp(out, batch, options), losses.pairwise
+    pairwise = losses.pairwise
+    values = compared(out, batch, options)
+    logp = _logp(out, batch, options)
     pair_losses = formula(values.unsqueeze(2), values.unsqueeze(1), options)  # [G, N, N]: response i chosen, j rejected
     loss = (pairwise.mean_over_pairs(pair_losses, batch.preference) * batch.prompt_weight).sum()
-    metrics = pairwise.pair_metrics(options.beta * values, batch.preference) | pairwise.logp_metrics(
-        logp, batch.preference
-    )
+    metrics = pairwise.pair_metrics(options.beta * values, batch.preference)
+    metrics |= pairwise.logp_metrics(logp, batch.preference)
     if not options.sft_weight:
         return loss, metrics
-    nll, more = losses.single.best_response_likelihood(
-        logp / batch.length.clamp(min=1), batch.best, batch.prompt_weight
-    )
-    return loss + options.sft_weight * nll, metrics | more
+    mean_logp = logp / batch.length.clamp(min=1)
+    nll, sft_metrics = losses.single.best_response_likelihood(mean_logp, batch.best, batch.prompt_weight)
+    return loss + options.sft_weight * nll, metrics | sft_metrics
 
 
 def _first_loss(formula: Formula, records: Any, options: Any) -> float | None:
-    """All log-ratios are 0 while the policy is the reference."""
+    """Return the loss while the policy equals the reference and all log-ratios are 0; None if it is not known."""
     import torch
 
-    equal = torch.zeros((), dtype=torch.float64)
-    return None if options.reference_free or options.sft_weight else formula(equal, equal, options).item()
+    if options.reference_free or options.sft_weight:
+        return None
+    zero = torch.zeros((), dtype=torch.float64)
+    return formula(zero, zero, options).item()
 
 
-def _method(compared: Compared, formula: Formula, **about: Any) -> Method:
-    """A method with this loss of a pair."""
+def _method(compared: Compared, formula: Formula, **fields: Any) -> Method:
+    """Create a method with this pair loss."""
     shared: dict[str, Any] = {
         "needs": "two or more responses with ranks, scores or comparisons",
         "reference": lambda options: not options.reference_free,
@@ -252,13 +259,13 @@ def _method(compared: Compared, formula: Formula, **about: Any) -> Method:
     loss = RecordLoss(
         function=partial(_loss, compared, formula),
         formula=formula,
-        with_formula=lambda own: partial(_loss, compared, own),
+        with_formula=lambda custom: partial(_loss, compared, custom),
         select_responses=keep_preferred,
         reduction=by_prompt,
         first_loss=partial(_first_loss, formula),
         best_metric=("accuracy", "max"),
     )
-    return Method(loss=loss, **{**shared, **about})
+    return Method(loss=loss, **{**shared, **fields})
 
 
 ROWS = (
@@ -269,7 +276,10 @@ ROWS = (
         title="Direct preference optimisation",
         paper="2305.18290",
         summary="train the policy directly on pairs, relative to a frozen reference model; no reward model",
-        when="The usual first choice for pairs. Start from a model fine-tuned on the chosen responses, and watch `logp_chosen`.",
+        when=(
+            "The usual first choice for pairs. Start from a model fine-tuned on the chosen responses, and watch "
+            "`logp_chosen`."
+        ),
         options=DPOOptions,
         aliases=("sigmoid", "rpo", "f_dpo", "fdpo"),
     ),
@@ -291,7 +301,10 @@ ROWS = (
         title="Identity preference optimisation, mean log-ratios",
         paper="2310.12036",
         summary="train the margin of a pair towards a fixed target instead of increasing it without end",
-        when="Use it when DPO overfits: with few pairs, or annotators who always agree. It uses means over tokens, whatever the length.",
+        when=(
+            "Use it when DPO overfits: with few pairs, or annotators who always agree. It uses means over tokens, "
+            "whatever the length."
+        ),
         options=IPOOptions,
     ),
     _method(
@@ -301,7 +314,9 @@ ROWS = (
         title="Identity preference optimisation, summed log-ratios",
         paper="2310.12036",
         summary="IPO with sums over tokens, as in the paper's formula",
-        when="Use it to reproduce the paper. Short and long responses have the same target, so `ipo` is usually better.",
+        when=(
+            "Use it to reproduce the paper. Short and long responses have the same target, so `ipo` is usually better."
+        ),
         options=IPOOptions,
         aliases=("ipo_paper",),
     ),
@@ -312,7 +327,10 @@ ROWS = (
         title="DPO-Positive",
         paper="2402.13228",
         summary="DPO that does not make the preferred response less likely",
-        when="Use it when `logp_chosen` falls during DPO: with pairs that differ in a few words, such as corrected solutions.",
+        when=(
+            "Use it when `logp_chosen` falls during DPO: with pairs that differ in a few words, such as corrected "
+            "solutions."
+        ),
         options=DPOPOptions,
         aliases=("dpo_positive", "smaug"),
     ),
@@ -334,7 +352,10 @@ ROWS = (
         title="Self-play preference optimisation, hard labels",
         paper="2405.00675",
         summary="train the preferred response towards a fixed gain, and the other one towards the same loss",
-        when="Use it on pairs of the model's own responses, in rounds: `rso` makes and judges them. It is TRL's `sppo_hard`.",
+        when=(
+            "Use it on pairs of the model's own responses, in rounds: `rso` makes and judges them. It is TRL's "
+            "`sppo_hard`."
+        ),
         options=SPPOOptions,
         aliases=("sppo_hard", "self_play"),
     ),
@@ -356,7 +377,10 @@ ROWS = (
         title="Robust DPO",
         paper="2403.00409",
         summary="DPO corrected for randomly flipped labels: on average its loss is that of the correct labels",
-        when="Use it when labels are flipped at random at a known rate. The loss has no lower limit: watch held-out accuracy.",
+        when=(
+            "Use it when labels are flipped at random at a known rate. The loss has no lower limit: watch held-out "
+            "accuracy."
+        ),
         options=NoisyDPOOptions,
         aliases=("robust", "rdpo", "robust_dpo"),
     ),
@@ -367,7 +391,10 @@ ROWS = (
         title="Length-normalised DPO, TRL's sigmoid_norm",
         paper="2411.15124",
         summary="DPO with means over tokens instead of sums",
-        when="Use it when DPO makes responses longer. The end-of-turn token has less weight, so check that responses still end.",
+        when=(
+            "Use it when DPO makes responses longer. The end-of-turn token has less weight, so check that responses "
+            "still end."
+        ),
         options=LengthNormalisedOptions,
         defaults={"lr": 5e-7},
         aliases=("sigmoid_norm", "sigmoid_len", "ln_dpo", "dpo_norm"),
@@ -401,7 +428,10 @@ ROWS = (
         title="Sequence likelihood calibration",
         paper="2305.10425",
         summary="hinge loss on the log-probabilities of a pair, plus SFT on the best response; no reference model",
-        when="Use it when there is no memory for a reference model. Lengths are not normalised, so it favours short responses.",
+        when=(
+            "Use it when there is no memory for a reference model. Lengths are not normalised, so it favours short "
+            "responses."
+        ),
         options=SLiCOptions,
         aliases=("hinge_noref", "slic_hf"),
     ),
@@ -412,7 +442,10 @@ ROWS = (
         title="Contrastive preference optimisation",
         paper="2401.08417",
         summary="DPO without a reference model, plus SFT on the best response",
-        when="Use it when there is no memory for a reference model and the chosen responses are good enough to copy, as in translation.",
+        when=(
+            "Use it when there is no memory for a reference model and the chosen responses are good enough to copy, as "
+            "in translation."
+        ),
         options=CPOOptions,
     ),
     _method(

@@ -1,4 +1,4 @@
-"""Reward models that judge how a solution goes on: step by step (process), or at every token by its outcome (arXiv:2305.20050)."""
+"""Process reward models (PRM), which score each step, and outcome reward models (ORM); arXiv:2305.20050."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from preftune.losses.metrics import Metrics
 
 TARGET = "right"
-"""The name in `token_values` of the probability that a step, or the whole solution, is right."""
+"""Key in `token_values` of the probability that a step, or the whole solution, is correct."""
 
 
 class ProcessOptions(Options):
@@ -42,11 +42,15 @@ class ProcessOptions(Options):
     )
     spans: tuple[str, ...] = Field(
         (),
-        description="learn from marked errors instead of steps: a segment is wrong if a span of one of these kinds overlaps it",
+        description=(
+            "learn from marked errors instead of steps: a segment is wrong if a span of one of these kinds overlaps it"
+        ),
     )
     per: Per = Field(
         "line",
-        description="what a step of an unlabelled response is: a line, sentence or clause; with `spans` also in training",
+        description=(
+            "what a step of an unlabelled response is: a line, sentence or clause; with `spans` also in training"
+        ),
     )
     solution: Literal["product", "min"] = Field(
         "product", description="score of a solution: the product of its steps' scores, or the lowest"
@@ -62,16 +66,17 @@ class OutcomeOptions(Options):
 
 
 def _right(labels: np.ndarray, neutral: str) -> np.ndarray:
-    """Probabilities from labels: 1 right, 0 neutral, -1 wrong, or a probability; NaN is unlabelled."""
+    """Convert step labels to probabilities. A label is 1 right, 0 neutral, -1 wrong, a probability, or NaN for none."""
     values = {"right": 1.0, "wrong": 0.0, "ignore": np.nan}
     return np.where(labels == 0, values[neutral], np.maximum(labels, 0.0))
 
 
 def _keep_steps(record: TokenizedRecord, options: ProcessOptions) -> TokenizedRecord | str:
-    """The responses with labelled steps; only the last token of each such step is in the loss."""
+    """Keep the responses with labelled steps. Only the last token of each such step is in the loss."""
     if record.step_labels is None:
         return "no_steps"
-    masks, targets = [], []
+    masks = []
+    targets = []
     for labels in record.step_labels:
         right = _right(labels, options.neutral)
         mask = ~np.isnan(right)
@@ -80,16 +85,14 @@ def _keep_steps(record: TokenizedRecord, options: ProcessOptions) -> TokenizedRe
             mask[wrong[0] + 1 :] = False
         masks.append(mask)
         targets.append(right[mask])
-    some = [n for n, mask in enumerate(masks) if mask.any()]
-    return (
-        replace(record, loss_mask=tuple(masks), token_values={TARGET: tuple(targets)}).keep(some)
-        if some
-        else "no_steps"
-    )
+    kept = [index for index, mask in enumerate(masks) if mask.any()]
+    if not kept:
+        return "no_steps"
+    return replace(record, loss_mask=tuple(masks), token_values={TARGET: tuple(targets)}).keep(kept)
 
 
 def outcomes(record: TokenizedRecord) -> np.ndarray:
-    """[N] how probably each response is right: its `label`, or a score from 0 to 1; NaN if unknown."""
+    """Return the [N] probabilities that the responses are correct: the `label`, or a score from 0 to 1, or NaN."""
     unknown = np.full(len(record.responses), np.nan)
     right = unknown if record.labels is None else record.labels
     rated = record.ratings.get(SCORE, unknown)
@@ -97,45 +100,52 @@ def outcomes(record: TokenizedRecord) -> np.ndarray:
 
 
 def _keep_outcomes(record: TokenizedRecord, options: OutcomeOptions) -> TokenizedRecord | str:
-    """The responses that are known to be right or wrong; all their tokens have that target."""
+    """Keep the responses with a known outcome, which is the target of all their tokens."""
     right = outcomes(record)
-    some = np.flatnonzero(~np.isnan(right)).tolist()
+    kept = np.flatnonzero(~np.isnan(right)).tolist()
     targets = tuple(np.full(len(ids), value) for ids, value in zip(record.responses, right, strict=True))
-    return replace(record, token_values={TARGET: targets}).keep(some) if some else "no_outcome"
+    if not kept:
+        return "no_outcome"
+    return replace(record, token_values={TARGET: targets}).keep(kept)
 
 
 def _from_spans(examples: Sequence[Example], options: ProcessOptions) -> Callable[[Example], Example]:
-    """With `spans`, turns marked errors into steps; a response counts as annotated if it has spans, or `meta.spans` names the kinds."""
+    """Return a function that converts an example's error spans to step labels, if `options.spans` is set.
+
+    A response counts as annotated if it has spans, or if `meta.spans` names the kinds.
+    """
     if not options.spans:
         return lambda example: example
-    annotated = lambda response: response.spans or response.meta.get("spans") is not None
 
     def convert(example: Example) -> Example:
-        responses = tuple(
-            steps_of_spans(one, options.spans, options.per) if annotated(one) else replace(one, steps=())
-            for one in example.responses
-        )
-        return replace(example, responses=responses)
+        responses = []
+        for response in example.responses:
+            if response.spans or response.meta.get("spans") is not None:
+                responses.append(steps_of_spans(response, options.spans, options.per))
+            else:
+                responses.append(replace(response, steps=()))
+        return replace(example, responses=tuple(responses))
 
     return convert
 
 
 def labelled(examples: Sequence[Example], scoring: Scoring) -> list[Example]:
-    """The records with their steps as a trained model knows them: made from marked errors if it learned from those."""
-    return list(
-        map(
-            _from_spans(examples, ProcessOptions.model_validate({"spans": scoring.spans, "per": scoring.per})), examples
-        )
-    )
+    """Return the examples with the step labels that a trained model expects: from error spans if it used those."""
+    options = ProcessOptions.model_validate({"spans": scoring.spans, "per": scoring.per})
+    convert = _from_spans(examples, options)
+    return [convert(example) for example in examples]
 
 
 def at_steps(record: TokenizedRecord) -> TokenizedRecord | str:
-    """The record with the last tokens of its labelled steps as loss mask, or why there are none."""
+    """Return the record with the last tokens of its labelled steps as the loss mask, or the reason it has none."""
     return _keep_steps(record, ProcessOptions.model_validate({}))
 
 
 def _check_spans(examples: Sequence[Example], options: ProcessOptions) -> None:
-    kinds = {span.attribute for example in examples for response in example.responses for span in response.spans}
+    kinds = set()
+    for example in examples:
+        for response in example.responses:
+            kinds.update(span.attribute for span in response.spans)
     for name in options.spans:
         if name not in kinds:
             fix = t("Marked are: {kinds}.", ", ".join(sorted(kinds)) or t("none"))
@@ -147,7 +157,7 @@ def _check_spans(examples: Sequence[Example], options: ProcessOptions) -> None:
 
 
 def _scores_and_labels(out: Outputs, batch: Batch) -> Tensor:
-    """[M, 2]"""
+    """Return each token's score and target, [M, 2]."""
     import torch
 
     assert out.token_scores is not None
@@ -158,9 +168,8 @@ def _loss(out: Outputs, batch: Batch, options: Any) -> tuple[Tensor, Metrics]:
     assert out.token_scores is not None
     right = batch.token_values[TARGET]
     if out.survey is not None:
-        right = losses.weak.confident_labels(
-            right, out.token_scores, out.survey, losses.weak.own_label_weight(options.confidence, out.progress)
-        )
+        confidence = losses.weak.own_label_weight(options.confidence, out.progress)
+        right = losses.weak.confident_labels(right, out.token_scores, out.survey, confidence)
     return losses.process.step_loss(out.token_scores, right, batch.token_weight)
 
 
@@ -192,7 +201,10 @@ ROWS = (
         title="Reward model, outcome",
         paper="2110.14168",
         summary="learn at every token whether the solution will be right, from the outcome alone",
-        when="Use it where only final answers can be checked. With labelled steps `reward_process` finds wrong reasoning too.",
+        when=(
+            "Use it where only final answers can be checked. With labelled steps `reward_process` finds wrong "
+            "reasoning too."
+        ),
         needs="a response with a `label` (right or wrong) or a score from 0 to 1",
         options=OutcomeOptions,
         defaults={"lr": 1e-5},

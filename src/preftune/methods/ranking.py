@@ -1,4 +1,4 @@
-"""Methods that train a policy on a whole ranking of responses."""
+"""Listwise methods that train a policy on a whole ranking of responses: RRHF, PRO, KnowPAT and listwise DPO."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ class PROOptions(Options):
     sft_weight: float = Field(
         0.05,
         ge=0.0,
-        description="weight of the SFT loss on the best response (sum over its tokens), multiplied by (responses - 1) squared",
+        description=(
+            "weight of the SFT loss on the best response (sum over its tokens), multiplied by (responses - 1) squared"
+        ),
     )
     temperatures: Literal["none", "score_gaps"] = Field(
         "none", description="score_gaps weighs each contrast by the difference of the numeric scores, as in the paper"
@@ -86,11 +88,9 @@ def _rrhf(out: Outputs, batch: Batch, options: RRHFOptions) -> tuple[Tensor, Met
 
 
 def _pro(out: Outputs, batch: Batch, options: PROOptions) -> tuple[Tensor, Metrics]:
-    ratings = (
-        batch.target_ratings[..., 0]
-        if options.temperatures == "score_gaps" and batch.target_ratings is not None
-        else None
-    )
+    ratings = None
+    if options.temperatures == "score_gaps" and batch.target_ratings is not None:
+        ratings = batch.target_ratings[..., 0]
     return losses.ranking.pro(_ranked(out, batch), options.sft_weight, ratings)
 
 
@@ -104,24 +104,27 @@ def _listwise_dpo(out: Outputs, batch: Batch, options: ListwiseDPOOptions) -> tu
 
 
 def _keep_for_pro(record: TokenizedRecord, options: PROOptions) -> TokenizedRecord | str:
-    """As `keep_ranked`; with temperatures the numeric scores are the ranking, whatever else was given."""
+    """Select as `keep_ranked` does. With temperatures, the numeric scores override any other ranking."""
     if options.temperatures == "none":
         return keep_ranked(record, options)
     ratings = record.ratings.get(SCORE, record.ratings.get("overall"))
     if ratings is None:
         return "no_score_gaps"
-    from_best = (ratings - np.nanmax(ratings))[:, None]  # only differences count, and single precision is finest near 0
+    # Only differences matter, and single precision is most accurate near 0.
+    from_best = (ratings - np.nanmax(ratings))[:, None]
     kept = keep_ranked(replace(record, scores=ratings, target_ratings=from_best), options)
-    return "no_score_gaps" if isinstance(kept, str) else kept
+    if isinstance(kept, str):
+        return "no_score_gaps"
+    return kept
 
 
 def _first_listwise_loss(records: Sequence[TokenizedRecord], options: Any) -> float:
-    """With equal rewards the k-th stage loses the log of the responses left; ln N! without ties."""
+    """Return the loss at equal rewards: each stage adds the log of the responses left, ln N! in total without ties."""
     below = [record.preference.sum(1) for record in records]
     return sum(math.log1p(count) for counts in below for count in counts) / len(records)
 
 
-# ---------------------------------------------------------------- the rows
+# ---------------------------------------------------------------- methods
 
 _NEEDS = "two or more responses with ranks, scores or comparisons, not all tied"
 
@@ -130,14 +133,20 @@ ROWS = (
         name="rrhf",
         title="Rank responses to align with human feedback",
         paper="2304.05302",
-        summary="SFT on the best response, plus a penalty where a worse response is more likely than a better one; no reference model",
-        when="Use it for several scored responses a prompt, with memory for one model only. Pairs in the right order have no gradient.",
+        summary=(
+            "SFT on the best response, plus a penalty where a worse response is more likely than a better one; no "
+            "reference model"
+        ),
+        when=(
+            "Use it for several scored responses a prompt, with memory for one model only. Pairs in the right order "
+            "have no gradient."
+        ),
         needs=_NEEDS,
         options=RRHFOptions,
         defaults={"lr": 2e-5},
         loss=RecordLoss(
             function=_rrhf,
-            select_responses=keep_ordered,  # where people compared pairs, the sum is over those pairs
+            select_responses=keep_ordered,  # where annotators compared pairs, the sum is over those pairs
             reduction=by_prompt,
             best_metric=("accuracy", "max"),
         ),
@@ -147,7 +156,10 @@ ROWS = (
         title="Preference ranking optimisation",
         paper="2306.17492",
         summary="contrast the best response with all others, the second with the rest, and so on; no reference model",
-        when="Use it for rankings of three or more responses. For pairs use `simpo` or `dpo`: this loss has no limit there.",
+        when=(
+            "Use it for rankings of three or more responses. For pairs use `simpo` or `dpo`: this loss has no limit "
+            "there."
+        ),
         needs=f"{_NEEDS}; numeric scores for `method.temperatures`",
         options=PROOptions,
         defaults={"lr": 5e-6},
@@ -162,8 +174,13 @@ ROWS = (
         name="knowpat",
         title="Knowledgeable preference alignment",
         paper="2311.06503",
-        summary="SFT on the best response, plus a small loss that makes better responses likely and worse ones unlikely",
-        when="Use it to teach a special domain, with worse answers from weaker models or wrong facts. Most of its gradient is SFT.",
+        summary=(
+            "SFT on the best response, plus a small loss that makes better responses likely and worse ones unlikely"
+        ),
+        when=(
+            "Use it to teach a special domain, with worse answers from weaker models or wrong facts. Most of its "
+            "gradient is SFT."
+        ),
         needs=_NEEDS,
         options=KnowPATOptions,
         loss=RecordLoss(
@@ -177,7 +194,10 @@ ROWS = (
         title="Direct preference optimisation, listwise",
         paper="2305.18290",
         summary="DPO of whole rankings, by the Plackett-Luce model",
-        when="Use it for rankings that one person made at once. For pairs it is `dpo`, which is also better for separate comparisons.",
+        when=(
+            "Use it for rankings that one person made at once. For pairs it is `dpo`, which is also better for "
+            "separate comparisons."
+        ),
         needs=_NEEDS,
         options=ListwiseDPOOptions,
         reference=always,

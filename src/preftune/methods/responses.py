@@ -1,4 +1,4 @@
-"""Which responses of a record a method trains on. Functions for `RecordLoss.select_responses`, which several methods share."""
+"""Selection of the responses and pairs to train on: shared functions for `RecordLoss.select_responses`."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from preftune.methods.method import Options
 
 
 def keep_desirable(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
-    """All responses that are not labelled undesirable."""
+    """Keep all responses that are not labelled undesirable."""
     if record.labels is None or record.labels.all():
         return record
     kept = np.flatnonzero(record.labels != 0)
-    return record.keep(kept.tolist()) if len(kept) else "undesirable"
+    if not len(kept):
+        return "undesirable"
+    return record.keep(kept.tolist())
 
 
 def keep_best(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
-    """The best response that is not labelled undesirable; all such responses where nothing orders them."""
+    """Keep the best response that is not labelled undesirable, or all such responses if they have no order."""
     kept = keep_desirable(record, options)
     if isinstance(kept, str) or np.isnan(kept.scores).all():
         return kept
@@ -29,21 +31,23 @@ def keep_best(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
 
 
 def keep_ordered(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
-    """The responses that have a place in the ranking, if not all are tied. Their scores become levels 0, 1, ...
+    """Keep the ranked responses, unless all are tied. Their scores become levels 0, 1, ...
 
-    A batch holds scores in single precision, in which two that are nearly equal would be tied; levels are not.
+    A batch holds scores in single precision, in which nearly equal scores would be tied; levels stay distinct.
     """
     known = np.flatnonzero(~np.isnan(record.scores))
     levels, level = np.unique(record.scores[known], return_inverse=True)
-    return replace(record.keep(known.tolist()), scores=level.astype(float)) if len(levels) > 1 else "no_ranking"
+    if len(levels) <= 1:
+        return "no_ranking"
+    return replace(record.keep(known.tolist()), scores=level.astype(float))
 
 
 def keep_ranked(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
-    """As `keep_ordered`; `preference` is then the ranking too, also where comparisons contradict each other."""
+    """Select as `keep_ordered` does, and set `preference` to the ranking, even if comparisons contradict each other."""
     kept = keep_ordered(record, options)
-    return (
-        kept if isinstance(kept, str) else replace(kept, preference=(kept.scores[:, None] > kept.scores).astype(float))
-    )
+    if isinstance(kept, str):
+        return kept
+    return replace(kept, preference=(kept.scores[:, None] > kept.scores).astype(float))
 
 
 Pairs = Literal["all", "adjacent", "best_vs_rest", "best_vs_worst"]
@@ -54,35 +58,41 @@ class PairOptions(Options):
 
     pairs: Pairs = Field(
         "all",
-        description="which pairs of a prompt's responses are compared: all, neighbours in the ranking, the best with each other one, "
-        "or the best with the worst",
+        description=(
+            "which pairs of a prompt's responses are compared: all, neighbours in the ranking, the best with each "
+            "other one, or the best with the worst"
+        ),
     )
 
 
 def keep_preferred(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
-    """Every response, if someone preferred one over another; of the pairs those that `options.pairs` names."""
+    """Keep all responses if any is preferred over another, with the pairs that `options.pairs` selects."""
     pairs: Pairs = getattr(options, "pairs", "all")
-    kept = (
-        record if pairs == "all" else replace(record, preference=record.preference * chosen_pairs(record.scores, pairs))
-    )
-    return kept if kept.preference.any() else "no_preference"
+    if pairs != "all":
+        record = replace(record, preference=record.preference * chosen_pairs(record.scores, pairs))
+    if not record.preference.any():
+        return "no_preference"
+    return record
 
 
 def chosen_pairs(scores: np.ndarray, pairs: Pairs) -> np.ndarray:
-    """[N, N] symmetric mask of the pairs that are compared, from [N] scores (higher is better, NaN is in no pair but of `all`).
+    """Return the symmetric [N, N] mask of the pairs to compare, from [N] scores (higher is better).
 
-    Adjacent responses are those with no third score strictly between theirs, equal ones too. Responses tied as best, or as worst, all count
-    as that.
+    A NaN score is in no pair, except with `all`. Responses are adjacent if no third score lies strictly between theirs,
+    which includes equal scores. Responses tied for best or worst all count as best or worst.
     """
     if pairs == "all":
         return np.ones((len(scores), len(scores)), dtype=bool)
     levels = np.unique(scores[~np.isnan(scores)])
     level = np.searchsorted(levels, np.nan_to_num(scores, nan=-np.inf)).astype(float)
     level[np.isnan(scores)] = np.nan
-    top, one, other = len(levels) - 1, level[:, None], level[None, :]
+    top = len(levels) - 1
+    first = level[:, None]
+    second = level[None, :]
     if pairs == "adjacent":
-        return np.abs(one - other) <= 1
-    known = ~np.isnan(one) & ~np.isnan(other)
+        return np.abs(first - second) <= 1
+    known = ~np.isnan(first) & ~np.isnan(second)
+    includes_best = known & (np.maximum(first, second) == top)
     if pairs == "best_vs_rest":
-        return known & (np.maximum(one, other) == top)
-    return known & (np.maximum(one, other) == top) & (np.minimum(one, other) == 0)
+        return includes_best
+    return includes_best & (np.minimum(first, second) == 0)

@@ -1,4 +1,4 @@
-"""Methods that train a reward model: one score for each response, or one for each attribute."""
+"""Reward modelling: pairwise (Bradley-Terry), pointwise and listwise, with one head or one per attribute."""
 
 from __future__ import annotations
 
@@ -39,12 +39,16 @@ class ImitationOptions(Options):
     imitation: float = Field(
         0.0,
         ge=0.0,
-        description="weight of an added SFT loss on the best response, for which the model keeps its language head; 0 is off",
+        description=(
+            "weight of an added SFT loss on the best response, for which the model keeps its language head; 0 is off"
+        ),
     )
     normalise: Normalise = Field(
         "none",
-        description="after training, shift and scale scores to mean 0 and standard deviation 1 over the best responses, or over all; "
-        "measured on the held-out records if there are any, else on the training records",
+        description=(
+            "after training, shift and scale scores to mean 0 and standard deviation 1 over the best responses, or "
+            "over all; measured on the held-out records if there are any, else on the training records"
+        ),
     )
     freeze: Freeze = False
 
@@ -69,7 +73,9 @@ class AttributeOptions(ImitationOptions):
     )
     score_weights: dict[str, float] = Field(
         {},
-        description="weight of each attribute in a response's final score, by name; default 1, negative where less is better",
+        description=(
+            "weight of each attribute in a response's final score, by name; default 1, negative where less is better"
+        ),
     )
 
     @model_validator(mode="after")
@@ -109,8 +115,10 @@ class RewardOptions(PairOptions, AttributeOptions):
     safety: str | None = Field(
         None,
         min_length=1,
-        description="name of the safety attribute, one of two: it is the final score of responses that it finds unsafe, the other "
-        "attribute that of all others (Llama 2, arXiv 2307.09288); null adds attributes up",
+        description=(
+            "name of the safety attribute, one of two: it is the final score of responses that it finds unsafe, the "
+            "other attribute that of all others (Llama 2, arXiv 2307.09288); null adds attributes up"
+        ),
     )
     safety_threshold: float | None = Field(
         None,
@@ -153,7 +161,9 @@ class PointwiseOptions(AttributeOptions):
     shrinkage: float | None = Field(
         None,
         ge=0.0,
-        description="for zscore: how many average ratings are added to each annotator's own, for those with few; null is 5",
+        description=(
+            "for zscore: how many average ratings are added to each annotator's own, for those with few; null is 5"
+        ),
     )
 
     @model_validator(mode="after")
@@ -172,35 +182,40 @@ class ListwiseOptions(ImitationOptions):
     )
 
 
-# ---------------------------------------------------------------- what is used of a record
+# ---------------------------------------------------------------- response selection
 
 
 def _with_ratings(record: TokenizedRecord, options: AttributeOptions) -> TokenizedRecord | str:
-    """The responses with a rating to learn. Where nothing orders them, their scores are the weighted means of those ratings."""
+    """Keep the responses with a target rating. If they have no order, their scores are the weighted mean ratings."""
     unrated = np.full(len(record.responses), np.nan)
-    named = [record.ratings.get(name, unrated) for name in options.attributes]
-    rated = np.stack(named or [record.ratings.get(SCORE, record.ratings.get("overall", unrated))], 1)
+    columns = [record.ratings.get(name, unrated) for name in options.attributes]
+    if not columns:
+        columns = [record.ratings.get(SCORE, record.ratings.get("overall", unrated))]
+    rated = np.stack(columns, 1)
     known = ~np.isnan(rated)
-    some = np.flatnonzero(known.any(1))
-    if not len(some):
+    kept = np.flatnonzero(known.any(1))
+    if not len(kept):
         return "no_score"
     scores = record.scores
     if np.isnan(scores).all():
         weight = known * np.array(_scoring(options).weights or _weights(options))
-        total, size = (np.nan_to_num(rated) * weight).sum(1), np.abs(weight).sum(1)
-        scores = np.divide(total, size, out=unrated.copy(), where=size > 0)
-    return replace(record, target_ratings=rated, scores=scores).keep(some.tolist())
+        weighted_sum = (np.nan_to_num(rated) * weight).sum(1)
+        total_weight = np.abs(weight).sum(1)
+        scores = np.divide(weighted_sum, total_weight, out=unrated.copy(), where=total_weight > 0)
+    return replace(record, target_ratings=rated, scores=scores).keep(kept.tolist())
 
 
 def _keep_pairs(record: TokenizedRecord, options: RewardOptions) -> TokenizedRecord | str:
-    """As `keep_preferred`; with attributes all responses that have one, if two of them differ in any."""
+    """Select as `keep_preferred` does. With attributes, keep the rated responses if two differ in any attribute."""
     if not options.attributes:
         return keep_preferred(record, options)
     kept = _with_ratings(record, options)
     if isinstance(kept, str) or kept.target_ratings is None:
         return kept
-    apart = (kept.target_ratings[:, None] > kept.target_ratings[None, :]).any()
-    return kept if apart else "no_preference"
+    ratings_differ = (kept.target_ratings[:, None] > kept.target_ratings[None, :]).any()
+    if not ratings_differ:
+        return "no_preference"
+    return kept
 
 
 # ---------------------------------------------------------------- checks of the records
@@ -212,12 +227,11 @@ def _check_attributes(examples: Sequence[Example], options: AttributeOptions) ->
     scored = sorted(name for name in ratings_of(examples) if name is not None)
     for name in options.attributes:
         if name not in scored:
-            near = closest(name, scored)
-            fix = (
-                t("Did you mean {near}?", near)
-                if near
-                else t("Scored attributes: {scored}.", ", ".join(scored) or t("none"))
-            )
+            suggestion = closest(name, scored)
+            if suggestion:
+                fix = t("Did you mean {near}?", suggestion)
+            else:
+                fix = t("Scored attributes: {scored}.", ", ".join(scored) or t("none"))
             raise UserError(
                 t("no record has a score for `{name}`, which is in method.attributes", name),
                 where=examples[0].where,
@@ -227,21 +241,24 @@ def _check_attributes(examples: Sequence[Example], options: AttributeOptions) ->
 
 def _check_pairs(examples: Sequence[Example], options: RewardOptions) -> None:
     _check_attributes(examples, options)
-    if options.margin == "given" and not any(
-        one.strength is not None for example in examples for one in example.comparisons
-    ):
-        raise UserError(
-            "no comparison has a strength, which `margin: given` needs",
-            where=examples[0].where,
-            fix="Give comparisons a `strength` (pairs a `margin`), or set method.margin to none.",
-        )
+    if options.margin != "given":
+        return
+    for example in examples:
+        if any(comparison.strength is not None for comparison in example.comparisons):
+            return
+    raise UserError(
+        "no comparison has a strength, which `margin: given` needs",
+        where=examples[0].where,
+        fix="Give comparisons a `strength` (pairs a `margin`), or set method.margin to none.",
+    )
 
 
 def _check_ratings(examples: Sequence[Example], options: PointwiseOptions) -> None:
     _check_attributes(examples, options)
     if options.annotators == "none":
         return
-    where, fix = examples[0].where, "set method.annotators to none."
+    where = examples[0].where
+    fix = "set method.annotators to none."
     if all(example.annotator is None for example in examples):
         raise UserError(
             "no record names its annotator", where=where, fix=t("Give records an `annotator`, or {fix}", fix)
@@ -252,50 +269,57 @@ def _check_ratings(examples: Sequence[Example], options: PointwiseOptions) -> No
 
 
 def _calibrate(examples: Sequence[Example], options: PointwiseOptions) -> Callable[[Example], Example]:
+    """Return a function that corrects an example's ratings for annotator bias."""
     if options.annotators == "none":
         return lambda example: example
     if options.annotators == "additive":
         return calibrator(examples, additive)
-    return calibrator(examples, zscore if options.shrinkage is None else partial(zscore, shrinkage=options.shrinkage))
+    if options.shrinkage is None:
+        return calibrator(examples, zscore)
+    return calibrator(examples, partial(zscore, shrinkage=options.shrinkage))
 
 
 # ---------------------------------------------------------------- losses
 
 
 def _weights(options: AttributeOptions) -> list[float]:
-    """Weight of each head's loss."""
+    """Return the weight of each head's loss."""
     return [options.weights.get(name, 1.0) for name in options.attributes] or [1.0]
 
 
 def _scoring(options: AttributeOptions) -> Scoring:
-    """How the heads become one score."""
-    safety, threshold = (
-        getattr(options, "safety", None),
-        getattr(options, "safety_threshold", None) or Scoring.threshold,
-    )
-    weights = (
-        tuple(options.score_weights.get(name, 1.0) for name in options.attributes) if options.score_weights else ()
-    )
+    """Return how the heads are combined into one score."""
+    safety = getattr(options, "safety", None)
+    threshold = getattr(options, "safety_threshold", None) or Scoring.threshold
+    weights: tuple[float, ...] = ()
+    if options.score_weights:
+        weights = tuple(options.score_weights.get(name, 1.0) for name in options.attributes)
     return Scoring(options.attributes, weights, safety=safety, threshold=threshold)
 
 
 def _over_heads(
-    out: Outputs, options: AttributeOptions, loss_of: Callable[[Tensor, int], tuple[Tensor, Metrics]]
+    out: Outputs, options: AttributeOptions, head_loss: Callable[[Tensor, int], tuple[Tensor, Metrics]]
 ) -> tuple[Tensor, Metrics]:
-    """Σ_a w_a L_a over heads, with L_a = `loss_of`([G, N] rewards of head a, a). Metrics are over all heads; accuracy also for each."""
+    """Compute Σ_a w_a L_a over the heads, with L_a = `head_loss`([G, N] rewards of head a, a).
+
+    Metrics are pooled over all heads; accuracy is also reported for each head.
+    """
     assert out.rewards is not None
-    rewards = out.rewards if out.rewards.ndim == 3 else out.rewards.unsqueeze(2)
-    losses, metrics = zip(*(loss_of(rewards[..., a], a) for a in range(rewards.shape[2])), strict=True)
-    total = sum(weight * loss for weight, loss in zip(_weights(options), losses, strict=True))
-    merged: Metrics = {
-        name: (_sum(m[name][0] for m in metrics), _sum(m[name][1] for m in metrics)) for name in metrics[0]
-    }
-    if len(metrics) > 1:
-        merged |= {
-            f"accuracy_{name}": m["accuracy"]
-            for name, m in zip(options.attributes, metrics, strict=True)
-            if "accuracy" in m
-        }
+    rewards = out.rewards
+    if rewards.ndim != 3:
+        rewards = rewards.unsqueeze(2)
+    results = [head_loss(rewards[..., head], head) for head in range(rewards.shape[2])]
+    head_losses, head_metrics = zip(*results, strict=True)
+    total = sum(weight * loss for weight, loss in zip(_weights(options), head_losses, strict=True))
+    merged: Metrics = {}
+    for name in head_metrics[0]:
+        numerator = _sum(metrics[name][0] for metrics in head_metrics)
+        denominator = _sum(metrics[name][1] for metrics in head_metrics)
+        merged[name] = (numerator, denominator)
+    if len(head_metrics) > 1:
+        for attribute, metrics in zip(options.attributes, head_metrics, strict=True):
+            if "accuracy" in metrics:
+                merged[f"accuracy_{attribute}"] = metrics["accuracy"]
     return total, merged
 
 
@@ -307,7 +331,7 @@ def _sum(values: Iterable[Tensor]) -> Tensor:
 def _with_sft(
     result: tuple[Tensor, Metrics], out: Outputs, batch: Batch, options: ImitationOptions
 ) -> tuple[Tensor, Metrics]:
-    """Loss and metrics with the SFT loss on the best response added."""
+    """Add the SFT loss on the best response, and its metrics, if `options.imitation` is set."""
     if not options.imitation:
         return result
     assert out.token_logprobs is not None
@@ -324,15 +348,18 @@ def _imitates(options: ImitationOptions) -> bool:
 def _pairwise(formula: Formula, out: Outputs, batch: Batch, options: RewardOptions) -> tuple[Tensor, Metrics]:
     strength = None
     if options.margin == "given" and batch.margin is not None:
-        strength = batch.margin if options.margin_scale is None else options.margin_scale * batch.margin
+        strength = batch.margin
+        if options.margin_scale is not None:
+            strength = options.margin_scale * strength
 
-    def loss_of(rewards: Tensor, a: int) -> tuple[Tensor, Metrics]:
+    def head_loss(rewards: Tensor, head: int) -> tuple[Tensor, Metrics]:
         preference = batch.preference
         if options.attributes:
             assert batch.target_ratings is not None
-            preference = losses.single.higher(batch.target_ratings[..., a]).to(preference.dtype)
-        if own := losses.weak.own_label_weight(options.confidence, out.progress):
-            preference = losses.weak.confident_pairs(preference, rewards, own)
+            preference = losses.single.higher(batch.target_ratings[..., head]).to(preference.dtype)
+        confidence = losses.weak.own_label_weight(options.confidence, out.progress)
+        if confidence:
+            preference = losses.weak.confident_pairs(preference, rewards, confidence)
         return losses.pairwise.reward_pairwise(
             rewards,
             preference,
@@ -343,21 +370,22 @@ def _pairwise(formula: Formula, out: Outputs, batch: Batch, options: RewardOptio
             formula=lambda chosen, rejected: formula(chosen, rejected, options),
         )
 
-    return _with_sft(_over_heads(out, options, loss_of), out, batch, options)
+    return _with_sft(_over_heads(out, options, head_loss), out, batch, options)
 
 
 def _with_formula(formula: Formula) -> LossFunction:
-    """The pairwise loss with this formula for the scores of a pair."""
+    """Return the pairwise loss with this formula for the rewards of a pair."""
     return partial(_pairwise, formula)
 
 
 def _pointwise(out: Outputs, batch: Batch, options: PointwiseOptions) -> tuple[Tensor, Metrics]:
     rated = batch.target_ratings
     assert rated is not None
-    result = _over_heads(
-        out, options, lambda rewards, a: losses.single.squared_error(rewards, rated[..., a], batch.response_weight)
-    )
-    return _with_sft(result, out, batch, options)
+
+    def head_loss(rewards: Tensor, head: int) -> tuple[Tensor, Metrics]:
+        return losses.single.squared_error(rewards, rated[..., head], batch.response_weight)
+
+    return _with_sft(_over_heads(out, options, head_loss), out, batch, options)
 
 
 def _listwise(out: Outputs, batch: Batch, options: ListwiseOptions) -> tuple[Tensor, Metrics]:
@@ -374,7 +402,10 @@ ROWS = (
         title="Reward model, pairwise",
         paper="2203.02155",
         summary="learn to score responses from comparisons, with the Bradley-Terry loss over all pairs of a prompt",
-        when="Use it to score samples for best-of-N, rejection sampling and RL, or to evaluate. Long RL over-optimises it.",
+        when=(
+            "Use it to score samples for best-of-N, rejection sampling and RL, or to evaluate. Long RL over-optimises "
+            "it."
+        ),
         needs="two or more responses with ranks, scores or comparisons",
         options=RewardOptions,
         defaults={"lr": 1e-5},
@@ -394,7 +425,10 @@ ROWS = (
         name="reward_pointwise",
         title="Reward model, pointwise",
         summary="learn to predict people's ratings, with a squared error for each response",
-        when="Use it when a rating means the same for all prompts and annotators, or responses were rated alone. It ignores comparisons.",
+        when=(
+            "Use it when a rating means the same for all prompts and annotators, or responses were rated alone. It "
+            "ignores comparisons."
+        ),
         needs="a response with a score",
         options=PointwiseOptions,
         defaults={"lr": 1e-5},

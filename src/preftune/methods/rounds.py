@@ -1,4 +1,7 @@
-"""Methods in rounds: sample responses, score them, select some, and train on those with another method; then again."""
+"""Iterative rejection sampling methods: Best-of-N, RAFT and RSO.
+
+Each round samples responses, scores them, selects some, and trains on those with another method.
+"""
 
 from __future__ import annotations
 
@@ -20,34 +23,34 @@ from preftune.methods.method import Method
 from preftune.methods.record_loss import always
 
 JUDGED = "judged"
-"""Key of a response's `meta` with the judge's own score, where `score` is less a KL penalty."""
+"""Key in a response's `meta` of the judge's raw score, if `score` includes a KL penalty."""
 
 
 def judged(response: Response) -> float:
-    """The judge's own score of a response; NaN if it could not score it."""
+    """Return the judge's raw score of a response, without any KL penalty; NaN if it could not be scored."""
     score = response.meta.get(JUDGED, response.score)
     return math.nan if score is None else float(score)
 
 
 class RoundOptions(Section):
-    """The settings of a method in rounds say what a round selects, and what trains on it."""
+    """Settings of an iterative method: what each round selects, and which method trains on it."""
 
     @property
     def penalty(self) -> float:
-        """KL coefficient by which scores are reduced before the selection."""
+        """Coefficient of the KL penalty that is subtracted from scores before selection."""
         return 0.0
 
     @abstractmethod
     def select(self, examples: Sequence[Example], seed: int) -> Selected:
-        """Training records from scored ones."""
+        """Select training records from scored ones."""
 
     @abstractmethod
     def trained_by(self) -> tuple[str, dict[str, Any]]:
-        """The method that trains on the selected records, and its settings."""
+        """Return the name and settings of the method that trains on the selected records."""
 
 
 class BestOptions(RoundOptions):
-    """What Best-of-N selects."""
+    """Settings of Best-of-N."""
 
     k: Positive = Field(1, description="how many of the best responses to each prompt to train on")
     at_least: float | None = Field(None, description="lowest score to train on; null = any")
@@ -57,29 +60,31 @@ class BestOptions(RoundOptions):
     )
 
     def select(self, examples: Sequence[Example], seed: int) -> Selected:
-        """The `k` best responses to each prompt."""
-        selected = choose(finished(examples) if self.only_finished else examples, self._good_enough)
+        """Select the `k` best responses to each prompt."""
+        if self.only_finished:
+            examples = finished(examples)
+        selected = choose(examples, self._good_enough)
         return selected.among(choose(selected.examples, top(self.k)))
 
     def _good_enough(self, example: Example, scores: object) -> Sequence[int]:
-        """The responses that the judge itself gave `at_least`."""
-        return [
-            i
-            for i, response in enumerate(example.responses)
-            if self.at_least is None or judged(response) >= self.at_least
-        ]
+        """Return the indices of the responses whose raw score is `at_least` or higher."""
+        if self.at_least is None:
+            return list(range(len(example.responses)))
+        return [index for index, response in enumerate(example.responses) if judged(response) >= self.at_least]
 
     def trained_by(self) -> tuple[str, dict[str, Any]]:
-        """Supervised fine-tuning."""
+        """Return supervised fine-tuning and its settings."""
         return "sft", {"responses": "all", "turns": "last", **self.objective}
 
 
 class RaftOptions(BestOptions):
-    """What RAFT selects."""
+    """Settings of RAFT."""
 
     ranking: Literal["local", "global"] = Field(
         "local",
-        description="local = the `k` best responses to each prompt, global = the best `share` of all responses of the round",
+        description=(
+            "local = the `k` best responses to each prompt, global = the best `share` of all responses of the round"
+        ),
     )
     share: float = Field(0.2, gt=0, le=1, description="with `ranking: global`: share of the responses to train on")
     kl: float = Field(0.0, ge=0, description="KL penalty: rank responses by score - kl * log(policy / reference)")
@@ -90,10 +95,12 @@ class RaftOptions(BestOptions):
         return self.kl
 
     def select(self, examples: Sequence[Example], seed: int) -> Selected:
-        """The best responses to each prompt, or of all."""
+        """Select the best responses to each prompt (local ranking), or of the whole round (global ranking)."""
         if self.ranking == "local":
             return super().select(examples, seed)
-        selected = raft(finished(examples) if self.only_finished else examples, self.share)
+        if self.only_finished:
+            examples = finished(examples)
+        selected = raft(examples, self.share)
         return selected.among(choose(selected.examples, self._good_enough))
 
     @model_validator(mode="after")
@@ -108,7 +115,7 @@ class RaftOptions(BestOptions):
 
 
 class RSORoundOptions(RoundOptions):
-    """What statistical rejection sampling accepts, and how it makes pairs."""
+    """Settings of RSO: what statistical rejection sampling accepts, and how it forms pairs."""
 
     count: Positive = Field(8, description="responses to accept per prompt")
     beta: float = Field(
@@ -116,7 +123,9 @@ class RSORoundOptions(RoundOptions):
     )
     how: Literal["first_round", "tournament", "all", "best_worst"] = Field(
         "first_round",
-        description="pairs of accepted responses: random pairs (first_round), a tournament, all pairs, or best and worst",
+        description=(
+            "pairs of accepted responses: random pairs (first_round), a tournament, all pairs, or best and worst"
+        ),
     )
     loss: Literal["rso_hinge_norm", "rso_sigmoid_norm", "dpo", "ipo"] = Field(
         "rso_hinge_norm", description="method that trains on the pairs"
@@ -125,12 +134,14 @@ class RSORoundOptions(RoundOptions):
     objective: dict[str, Any] = Field({}, description="settings of the method in `loss`")
 
     def select(self, examples: Sequence[Example], seed: int) -> Selected:
-        """Pairs of accepted responses."""
-        accepted = choose(finished(examples) if self.only_finished else examples, rso(self.count, self.beta, seed))
+        """Select pairs of accepted responses."""
+        if self.only_finished:
+            examples = finished(examples)
+        accepted = choose(examples, rso(self.count, self.beta, seed))
         return accepted.among(pairs(accepted.examples, self.how, seed))
 
     def trained_by(self) -> tuple[str, dict[str, Any]]:
-        """The setting `loss`."""
+        """Return the method in `loss` and its settings."""
         return self.loss, self.objective
 
 
@@ -172,7 +183,7 @@ rounds_method = partial(
     prepare="preftune.training.rounds.prepare:RoundsRun",
     config_base=RoundsConfig,
 )
-"""Makes a method whose `options` are `RoundOptions`."""
+"""Create a `Method` whose `options` are `RoundOptions`."""
 
 ROWS = (
     rounds_method(
@@ -180,8 +191,11 @@ ROWS = (
         title="Best-of-N, distilled",
         paper="2009.01325",
         summary="samples N responses to each prompt and fine-tunes on the best",
-        when="Use it to train the gain of Best-of-N sampling into the weights. With several rounds, `pool: all` and `start: first` it is "
-        "Llama 2's rejection sampling (2307.09288). The policy can exploit errors of the judge, as in reinforcement learning.",
+        when=(
+            "Use it to train the gain of Best-of-N sampling into the weights. With several rounds, `pool: all` and "
+            "`start: first` it is Llama 2's rejection sampling (2307.09288). The policy can exploit errors of the "
+            "judge, as in reinforcement learning."
+        ),
         options=BestOptions,
         defaults={"rounds": 1, "pool": "all", "start": "first", "lr": 2e-5},
         aliases=("best_of_n", "rejection_sampling", "rejection"),
@@ -191,8 +205,10 @@ ROWS = (
         title="RAFT",
         paper="2304.06767",
         summary="rounds of sampling K responses to each prompt and fine-tuning on the best ones",
-        when="Use it where you have a judge and reinforcement learning is too complex: stable, with few settings. It cannot learn what the "
-        "model never samples.",
+        when=(
+            "Use it where you have a judge and reinforcement learning is too complex: stable, with few settings. It "
+            "cannot learn what the model never samples."
+        ),
         options=RaftOptions,
         defaults={"lr": 2e-5},
         aliases=("reward_ranked_finetuning",),

@@ -1,4 +1,4 @@
-"""Supervised fine-tuning."""
+"""Supervised fine-tuning (SFT), optionally weighted by score."""
 
 from __future__ import annotations
 
@@ -30,8 +30,10 @@ class SFTOptions(Options):
 
     turns: Literal["last", "all"] = Field(
         "all",
-        description="which assistant turns of a conversation are trained on: all, or only the last one; with `weights` always the last, "
-        "because earlier turns have no score",
+        description=(
+            "which assistant turns of a conversation are trained on: all, or only the last one; with `weights` always "
+            "the last, because earlier turns have no score"
+        ),
     )
     responses: Literal["best", "all"] = Field(
         "best", description="which of several ranked responses are trained on; those with `label: false` never are"
@@ -53,12 +55,17 @@ MAX_EXPONENT = 20.0
 
 
 def _keep(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord | str:
-    kept = keep_desirable(record, options) if options.responses == "all" else keep_best(record, options)
-    return kept if options.weights == "none" or isinstance(kept, str) else _weighted(kept, options)
+    if options.responses == "all":
+        kept = keep_desirable(record, options)
+    else:
+        kept = keep_best(record, options)
+    if options.weights == "none" or isinstance(kept, str):
+        return kept
+    return _weighted(kept, options)
 
 
 def _weighted(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord | str:
-    """The record with weights for its responses, without those of weight 0. Raises UserError for a score that cannot be a weight."""
+    """Weight the responses by score and drop those of weight 0. Raises UserError if a score cannot be a weight."""
     scores = record.ratings.get(SCORE, record.ratings.get("overall"))
     if scores is None or not np.isfinite(scores).all():
         raise UserError(
@@ -87,7 +94,9 @@ def _weighted(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord |
             raise UserError(what, where=record.where, fix="Raise method.temperature.")
         weights = np.exp(exponents)
     kept = np.flatnonzero(weights > 0)
-    return replace(record, weights=weights).keep(kept.tolist()) if len(kept) else "no_weight"
+    if not len(kept):
+        return "no_weight"
+    return replace(record, weights=weights).keep(kept.tolist())
 
 
 def _sft(out: Outputs, batch: Batch, options: SFTOptions) -> tuple[Tensor, Metrics]:
@@ -102,7 +111,10 @@ ROWS = (
         aliases=("pt", "pretrain", "pretraining", "instruction_tuning"),
         paper="2203.02155",
         summary="train on the best response of each record with the usual language modelling loss",
-        when="The first step: it teaches the task and the format, and the other methods start from it. It ignores worse responses.",
+        when=(
+            "The first step: it teaches the task and the format, and the other methods start from it. It ignores worse "
+            "responses."
+        ),
         needs="a response; of several ranked ones the best is used",
         options=SFTOptions,
         defaults={"lr": 2e-5},

@@ -1,4 +1,4 @@
-"""KTO: training a policy on single responses that are labelled good or bad."""
+"""KTO: training a policy on unpaired responses that are labelled desirable or undesirable."""
 
 from __future__ import annotations
 
@@ -54,81 +54,92 @@ class KTOOptions(Options):
 
 
 def labels_of(record: TokenizedRecord, options: KTOOptions) -> np.ndarray:
-    """[N] 1 desirable, 0 undesirable, NaN neither: the record's own labels, else from scores by `threshold`, else from preferences."""
+    """Return [N] labels: 1 desirable, 0 undesirable, NaN neither.
+
+    These are the record's labels if it has any, else derived from scores by `threshold`, else from preferences.
+    """
     if record.labels is not None:
         return record.labels
-    return (
-        _from_pairs(record.preference)
-        if options.threshold is None
-        else _from_scores(record, options.threshold, options.dead_band or 0.0)
-    )
+    if options.threshold is None:
+        return _from_pairs(record.preference)
+    return _from_scores(record, options.threshold, options.dead_band or 0.0)
 
 
 def _from_scores(record: TokenizedRecord, threshold: float, band: float) -> np.ndarray:
-    """Labels by the plain score, or the overall one where there is none. A score equal to the threshold is undesirable."""
+    """Derive labels from the plain score, or else the overall one. A score equal to the threshold is undesirable."""
     unscored = np.full(len(record.responses), np.nan)
-    plain, overall = record.ratings.get(SCORE, unscored), record.ratings.get("overall", unscored)
+    plain = record.ratings.get(SCORE, unscored)
+    overall = record.ratings.get("overall", unscored)
     score = np.where(np.isnan(plain), overall, plain)
-    low = score < threshold - band if band else score <= threshold
+    if band:
+        low = score < threshold - band
+    else:
+        low = score <= threshold
     return np.select([score > threshold + band, low], [1.0, 0.0], np.nan)
 
 
 def _from_pairs(preference: np.ndarray) -> np.ndarray:
-    """Desirable: wins pairs and loses none. Undesirable: loses pairs and wins none. All others have no label."""
+    """Label responses that only win as desirable and those that only lose as undesirable; the rest get no label."""
     beats = preference > preference.T
-    wins, loses = beats.any(1), beats.any(0)
+    wins = beats.any(1)
+    loses = beats.any(0)
     return np.select([wins & ~loses, loses & ~wins], [1.0, 0.0], np.nan)
 
 
 def keep_labelled(record: TokenizedRecord, options: KTOOptions) -> TokenizedRecord | str:
-    """The responses that have a label, or for which one can be derived."""
+    """Keep the responses that have a label, or for which one can be derived."""
     labels = labels_of(record, options)
     known = np.flatnonzero(~np.isnan(labels))
-    return replace(record, labels=labels).keep(known.tolist()) if len(known) else "no_label"
+    if not len(known):
+        return "no_label"
+    return replace(record, labels=labels).keep(known.tolist())
 
 
 # ---------------------------------------------------------------- the KL baseline z_0
 
 
 def mismatched(records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
-    """Each prompt of the step with the responses of another record, as in the paper those of the next one.
+    """Pair each prompt of the step with another record's responses: those of the next record, as in the paper.
 
-    A record is passed over if it has the same prompt or shares a response with it. Records that no other prompt has taken yet go first,
-    so that each is used once where possible. A prompt for which none is left has no pair. Responses are cut so that no pair is longer than
-    the step's longest sequence.
+    A record is skipped if it has the same prompt or shares a response with it. Records that no other prompt has taken
+    yet come first, so that each is used once where possible. A prompt with no candidate gets no pair. Responses are
+    truncated so that no pair is longer than the step's longest sequence.
     """
     ids: dict[bytes, int] = {}
-    prompts = np.array([ids.setdefault(t.prompt.tobytes(), len(ids)) for t in records])
-    own: dict[int, set[bytes]] = defaultdict(set)
-    holders: dict[bytes, set[int]] = defaultdict(set)
+    prompts = np.array([ids.setdefault(record.prompt.tobytes(), len(ids)) for record in records])
+    responses_by_prompt: dict[int, set[bytes]] = defaultdict(set)
+    records_by_response: dict[bytes, set[int]] = defaultdict(set)
+    longest = 0
     for i, record in enumerate(records):
         for response in record.responses:
-            own[prompts[i]].add(response.tobytes())
-            holders[response.tobytes()].add(i)
+            responses_by_prompt[prompts[i]].add(response.tobytes())
+            records_by_response[response.tobytes()].add(i)
+            longest = max(longest, len(record.prompt) + len(response))
 
     @lru_cache(64)
-    def others(prompt: int) -> np.ndarray:
-        """[records] True for other prompts that share no response with this one."""
+    def candidate_mask(prompt: int) -> np.ndarray:
+        """Return a mask of the records with another prompt that share no response with this one."""
         mask = prompts != prompt
-        mask[list(set().union(*(holders[response] for response in own[prompt])))] = False
+        sharing = set().union(*(records_by_response[response] for response in responses_by_prompt[prompt]))
+        mask[list(sharing)] = False
         return mask
 
-    longest = max((len(t.prompt) + len(r) for t in records for r in t.responses), default=0)
     taken = np.zeros(len(records), dtype=bool)
     pairs = []
     for i, record in enumerate(records):
-        following = (np.flatnonzero(np.roll(others(prompts[i]), -i - 1)) + i + 1) % len(records)
+        # The candidates in cyclic order, starting after this record.
+        following = (np.flatnonzero(np.roll(candidate_mask(prompts[i]), -i - 1)) + i + 1) % len(records)
         for j in following[np.argsort(taken[following], kind="stable")]:
-            cut = tuple(r[: longest - len(record.prompt)] for r in records[j].responses)
-            if own[prompts[i]].isdisjoint(r.tobytes() for r in cut):
+            truncated = tuple(response[: longest - len(record.prompt)] for response in records[j].responses)
+            if responses_by_prompt[prompts[i]].isdisjoint(response.tobytes() for response in truncated):
                 taken[j] = True
-                pairs.append(_unjudged(record, cut))
+                pairs.append(_unjudged(record, truncated))
                 break
     return pairs
 
 
 def _unjudged(record: TokenizedRecord, responses: tuple[np.ndarray, ...]) -> TokenizedRecord:
-    """The record's prompt with these responses, without scores or labels."""
+    """Return the record's prompt with these responses, without scores or labels."""
     n = len(responses)
     return TokenizedRecord(
         record.id, record.where, record.prompt, responses, (False,) * n, np.full(n, np.nan), np.zeros((n, n))
@@ -136,11 +147,12 @@ def _unjudged(record: TokenizedRecord, responses: tuple[np.ndarray, ...]) -> Tok
 
 
 def _log_ratio(out: Outputs, batch: Batch) -> Tensor:
-    """[1, 2] sum of the responses' log-ratios, and their number."""
+    """Return the sum of the responses' log-ratios and their count, [1, 2]."""
     assert out.token_logprobs is not None and out.reference_logprobs is not None
     log_ratio = batch.per_response(out.token_logprobs) - out.reference_logprobs
     sums = log_ratio.new_zeros((1, 2))
-    sums[0, 0], sums[0, 1] = log_ratio[batch.present].sum(), batch.present.sum()
+    sums[0, 0] = log_ratio[batch.present].sum()
+    sums[0, 1] = batch.present.sum()
     return sums
 
 
@@ -149,28 +161,33 @@ def _mean(sums: Tensor) -> float:
     return total / count if count else 0.0
 
 
-# ---------------------------------------------------------------- the row
+# ---------------------------------------------------------------- the method
 
 
 def _kto(out: Outputs, batch: Batch, options: KTOOptions) -> tuple[Tensor, Metrics]:
     assert out.token_logprobs is not None and out.reference_logprobs is not None
     assert out.survey is not None and batch.labels is not None
-    logp, weights = batch.per_response(out.token_logprobs), (options.desirable_weight, options.undesirable_weight)
+    logp = batch.per_response(out.token_logprobs)
+    weights = (options.desirable_weight, options.undesirable_weight)
     return losses.single.kto(
         logp, out.reference_logprobs, batch.labels, batch.response_weight, out.survey, options.beta, *weights
     )
 
 
 def _check_threshold(examples: Sequence[Example], options: KTOOptions) -> None:
-    if options.threshold is not None and all(any(r.label is not None for r in e.responses) for e in examples):
-        raise UserError(
-            "`threshold` has no effect: every record has its own labels", where="method.threshold", fix="Remove it."
-        )
+    if options.threshold is None:
+        return
+    for example in examples:
+        if all(response.label is None for response in example.responses):
+            return
+    raise UserError(
+        "`threshold` has no effect: every record has its own labels", where="method.threshold", fix="Remove it."
+    )
 
 
 def _counts(records: Sequence[TokenizedRecord]) -> tuple[int, int]:
-    """Desirable and undesirable responses."""
-    labels = np.concatenate([t.labels for t in records if t.labels is not None])
+    """Count the desirable and the undesirable responses."""
+    labels = np.concatenate([record.labels for record in records if record.labels is not None])
     return int((labels == 1).sum()), int((labels == 0).sum())
 
 
@@ -180,7 +197,7 @@ def _first_loss(records: Sequence[TokenizedRecord], options: KTOOptions) -> floa
 
 
 def balance(records: Sequence[TokenizedRecord], options: KTOOptions) -> str | None:
-    """Advice where the total weights of desirable and undesirable responses are not within 1 to 1.5 (arXiv:2402.01306)."""
+    """Return advice if the weighted ratio of desirable to undesirable responses is not 1 to 1.5 (arXiv:2402.01306)."""
     good, bad = _counts(records)
     counts = t("{good} desirable and {bad} undesirable responses", good, bad)
     if not good or not bad:
@@ -188,11 +205,18 @@ def balance(records: Sequence[TokenizedRecord], options: KTOOptions) -> str | No
     ratio = options.desirable_weight * good / (options.undesirable_weight * bad)
     if 1.0 <= ratio <= 1.5:
         return None
-    name = "desirable_weight" if ratio < 1 else "undesirable_weight"
-    value = float(
-        f"{getattr(options, name) * (1.2 / ratio if ratio < 1 else ratio / 1.2):.2g}"
-    )  # 1.2 stays inside after rounding
-    line = "{counts}: with their weights the ratio is {ratio:.3g}, outside 1 to 1.5; `method.{name}={value:g}` would balance them."
+    # Aim for a ratio of 1.2, which stays in range after rounding to two digits.
+    if ratio < 1:
+        name = "desirable_weight"
+        factor = 1.2 / ratio
+    else:
+        name = "undesirable_weight"
+        factor = ratio / 1.2
+    value = float(f"{getattr(options, name) * factor:.2g}")
+    line = (
+        "{counts}: with their weights the ratio is {ratio:.3g}, outside 1 to 1.5; `method.{name}={value:g}` would "
+        "balance them."
+    )
     return t(line, counts, ratio, name, value)
 
 
@@ -203,7 +227,9 @@ ROWS: tuple[Method, ...] = (
         paper="2402.01306",
         summary="train on single responses labelled good or bad, relative to a frozen reference model; no pairs needed",
         when="Use it for thumbs up and down, where each response was judged alone. For pairs DPO is better.",
-        needs="a response with a label, or with a preference or a score (and `method.threshold`) from which one follows",
+        needs=(
+            "a response with a label, or with a preference or a score (and `method.threshold`) from which one follows"
+        ),
         options=KTOOptions,
         reference=always,
         defaults={"lr": 1e-6},
