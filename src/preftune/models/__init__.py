@@ -1,1 +1,1 @@
-"""Models: loading and saving, packed attention, chunked log-probabilities, reward head, LoRA."""
+"""Models: loading and saving, packed attention, chunked log-probabilities, reward heads, LoRA and fused kernels."""

@@ -1,4 +1,4 @@
-"""Saved peft adapters: which base model they name, and merging them into it. Reads safetensors and JSON only, never a pickle."""
+"""Saved PEFT adapters: finding their base model and merging them into it. Reads safetensors and JSON, never pickles."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from preftune.runs.packages import import_package
 CONFIG = "adapter_config.json"
 WEIGHTS = "adapter_model.safetensors"
 BASE = "base"
-"""The folder in an adapter's own with the model that it was trained on, if that was no whole model on disk."""
+"""Subfolder of an adapter with the model that it was trained on, if that was not a full model on disk."""
 
 
 def is_adapter(folder: Path) -> bool:
-    """Whether the folder has an adapter and no whole model beside it."""
-    return (folder / CONFIG).is_file() and not any(
-        (*folder.glob("model*.safetensors"), *folder.glob("pytorch_model*.bin"))
-    )
+    """Return whether the folder holds an adapter and no full model."""
+    if not (folder / CONFIG).is_file():
+        return False
+    return not any((*folder.glob("model*.safetensors"), *folder.glob("pytorch_model*.bin")))
 
 
 def _setting(folder: Path, key: str) -> Any:
@@ -37,33 +37,37 @@ def _setting(folder: Path, key: str) -> Any:
 
 
 def base_name(folder: Path) -> str:
-    """The adapter's base model; a path relative to the adapter's folder is made absolute. Raises UserError if it names none."""
+    """Return the name or path of the adapter's base model. Raises UserError if the adapter names none.
+
+    A path relative to the adapter's folder is made absolute.
+    """
     name = _setting(folder, "base_model_name_or_path")
     if not isinstance(name, str) or not name:
         what = "the adapter names no base model"
         raise UserError(
             what, where=str(folder / CONFIG), fix="Set `base_model_name_or_path` to the model that it was trained on."
         )
-    own = folder / BASE
-    beside = own if own.is_dir() else folder / Path(name).expanduser()
-    if beside.resolve() == folder.resolve():
+    local = folder / BASE
+    if not local.is_dir():
+        local = folder / Path(name).expanduser()
+    if local.resolve() == folder.resolve():
         raise UserError("the adapter names itself as its base model", where=str(folder / CONFIG))
-    return str(beside) if beside.exists() else name
+    return str(local) if local.exists() else name
 
 
 def classifies(folder: Path) -> bool:
-    """Whether it is the adapter of a sequence classifier, for instance of a reward model."""
+    """Return whether it is the adapter of a sequence classifier, such as a reward model."""
     return _setting(folder, "task_type") == "SEQ_CLS"
 
 
 def shapes(file: Path) -> dict[str, list[int]]:
-    """Name and shape of every tensor in a safetensors file, read from its header."""
+    """Read the name and shape of every tensor from the header of a safetensors file."""
     with safe_open(file, framework="pt") as tensors:
         return {name: tensors.get_slice(name).get_shape() for name in tensors.keys()}  # noqa: SIM118
 
 
 def require_weights(folder: Path) -> None:
-    """Raises UserError if the adapter has no safetensors weights."""
+    """Raise UserError if the adapter has no safetensors weights."""
     if (folder / WEIGHTS).is_file():
         return
     if (folder / "adapter_model.bin").is_file():
@@ -75,7 +79,7 @@ def require_weights(folder: Path) -> None:
 
 
 def head(folder: Path) -> tuple[str, int]:
-    """Name and number of labels of the score head that was saved with the adapter. Raises UserError if there is none."""
+    """Return the name and label count of the score head saved with the adapter. Raises UserError if there is none."""
     for name, shape in shapes(folder / WEIGHTS).items():
         module = name.removesuffix(".weight").rpartition(".")[2]
         if module in {"score", "classifier"} and len(shape) == 2:
@@ -87,29 +91,28 @@ def head(folder: Path) -> tuple[str, int]:
 
 
 def merge(model: Any, folder: Path) -> Any:
-    """The plain transformers model with the adapter merged into its weights, which are changed in place.
+    """Merge the adapter into the model's weights in place, and return the plain transformers model.
 
-    Raises UserError for an adapter that cannot be merged (prompt tuning, for instance) or that does not fit this model.
+    Raises UserError if the adapter cannot be merged (prompt tuning, for instance) or does not fit this model.
     """
     peft = import_package("peft")
     try:
-        with warnings.catch_warnings(action="ignore"):  # of missing keys, which are errors here
+        with warnings.catch_warnings(action="ignore"):  # peft warns of missing keys, which are errors below
             adapted = peft.PeftModel.from_pretrained(model, str(folder))
         if not hasattr(adapted, "merge_and_unload") or not hasattr(adapted.base_model, "merge_adapter"):
             raise UserError(
                 t("an adapter of type {kind} cannot be merged into weights", _setting(folder, "peft_type")),
                 where=str(folder),
             )
-        saved, wanted = (
-            set(shapes(folder / WEIGHTS)),
-            set(peft.get_peft_model_state_dict(adapted, save_embedding_layers=False)),
-        )
-        wrong = sorted(saved - wanted - set(adapted.state_dict())) + sorted(wanted - saved)
-        if wrong:
+        saved = set(shapes(folder / WEIGHTS))
+        expected = set(peft.get_peft_model_state_dict(adapted, save_embedding_layers=False))
+        unexpected = saved - expected - set(adapted.state_dict())
+        mismatched = sorted(unexpected) + sorted(expected - saved)
+        if mismatched:
             what = t(
                 "the adapter does not fit its base model: {n} tensors do not match, for instance {wrong}",
-                len(wrong),
-                wrong[0],
+                len(mismatched),
+                mismatched[0],
             )
             raise UserError(what, where=str(folder), fix="Check `base_model_name_or_path` in its adapter_config.json.")
         untie(adapted.get_base_model())
@@ -122,12 +125,13 @@ def merge(model: Any, folder: Path) -> Any:
 
 
 def untie(model: Any) -> None:
-    """Give the language head weights of its own if an adapter changes it, or the embeddings that it shares them with: not both alike."""
-    head, embeddings = model.get_output_embeddings(), model.get_input_embeddings()
-    layers = [layer for layer in (head, embeddings) if hasattr(layer, "base_layer")]
-    if not layers or head is None or head.weight is not embeddings.weight:
+    """Untie the language head from the input embeddings if an adapter changes either: the updates would differ."""
+    head = model.get_output_embeddings()
+    embeddings = model.get_input_embeddings()
+    adapted = [layer for layer in (head, embeddings) if hasattr(layer, "base_layer")]
+    if not adapted or head is None or head.weight is not embeddings.weight:
         return
-    own = getattr(head, "base_layer", head)
-    own.weight = torch.nn.Parameter(own.weight.detach().clone(), requires_grad=own.weight.requires_grad)
+    linear = getattr(head, "base_layer", head)
+    linear.weight = torch.nn.Parameter(linear.weight.detach().clone(), requires_grad=linear.weight.requires_grad)
     for config in (model.config, model.config.get_text_config()):
         config.tie_word_embeddings = False

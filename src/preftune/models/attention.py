@@ -1,9 +1,11 @@
-"""Attention over packed records: a response attends to its prompt and to itself, never to another response.
+"""Packed attention with prefix sharing: a response attends to its prompt and to itself, never to another response.
 
-Registered once with transformers' attention interface, under a name that any decoder that supports the interface accepts. The layout of the
-packed row travels as the keyword argument `packed_plan`. On a GPU the whole row is one FlexAttention call; elsewhere each prompt and each
-response is one call, or compiled code for CPUs does them all.
-`scaling`, `sliding_window`, `softcap` and `s_aux` (attention sinks) are supported; anything else that changes scores is refused.
+It is registered once with transformers' attention interface, under a name that any decoder that supports the interface
+accepts. The layout of the packed row is passed as the keyword argument `packed_plan`. On a GPU the whole row is one
+FlexAttention call; elsewhere each prompt and each response is one call, or a compiled CPU kernel computes them all.
+
+`scaling`, `sliding_window`, `softcap` and `s_aux` (attention sinks) are supported; anything else that changes scores is
+rejected.
 """
 
 from __future__ import annotations
@@ -26,14 +28,14 @@ from preftune.runs.sequence import SequenceGroup
 
 NAME = "preftune_tree"
 BLOCK = 128
-"""Queries, and keys, in a block of FlexAttention."""
+"""Number of queries, and of keys, in a FlexAttention block."""
 _SHARED = -1
-"""In the place of a record's number, for the tokens that all prompts begin with."""
+"""Record index of the tokens in the prefix that all prompts share."""
 _REFUSED = ("position_bias", "head_mask", "cache", "alibi")
 
 
 class PackedPlan:
-    """The attention of one packed row: made once, used by every layer."""
+    """The attention pattern of one packed row: built once and used by every layer."""
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
@@ -50,22 +52,24 @@ class PackedPlan:
         softcap: float | None,
         sinks: Tensor | None,
     ) -> Tensor:
-        """[H, T, d] queries over [Hkv, T, d] keys of the row, to [H, T, d]; called once a layer."""
+        """Attend [H, T, d] queries over the row's [Hkv, T, d] keys, giving [H, T, d]; called once per layer."""
         if q.device.type in GPUS:
             return _flex_attention(q, k, v, self, window, scaling, softcap, sinks)
         return attention(q, k, v, self.layout, window, scaling, softcap, sinks)
 
     def block_mask(self, window: int | None, device: torch.device) -> Any:
-        """FlexAttention's block mask of the whole row."""
+        """Return FlexAttention's block mask for the whole row."""
         if window not in self._block_masks:
             from torch.nn.attention.flex_attention import BlockMask
 
             record, position, branch = _row_coordinates(self.layout, device)
 
             def visible(b: Tensor, h: Tensor, q: Tensor, k: Tensor) -> Tensor:
-                seen = (record[q] == record[k]) | (record[k] == _SHARED)
-                seen = seen & (position[q] >= position[k]) & ((branch[k] == 0) | (branch[q] == branch[k]))
-                return seen if window is None else seen & (position[q] - position[k] < window)
+                mask = (record[q] == record[k]) | (record[k] == _SHARED)
+                mask = mask & (position[q] >= position[k]) & ((branch[k] == 0) | (branch[q] == branch[k]))
+                if window is None:
+                    return mask
+                return mask & (position[q] - position[k] < window)
 
             blocks = [on_device(x, device)[None, None] for x in visible_blocks(self.layout, window)]
             options: dict[str, Any] = {
@@ -79,7 +83,7 @@ class PackedPlan:
 
 @dataclass(frozen=True)
 class SplitPlan:
-    """The attention of a row whose tokens are divided over the processes of `group`: each computes it for a part of the heads."""
+    """Sequence-parallel attention (Ulysses): tokens are sharded over `group`, and each process computes some heads."""
 
     plan: PackedPlan
     group: SequenceGroup
@@ -95,75 +99,95 @@ class SplitPlan:
         softcap: float | None,
         sinks: Tensor | None,
     ) -> Tensor:
-        """What the whole plan gives, from and for this process's tokens."""
-        heads, tokens, processes = len(q), self.plan.layout.tokens, self.group.size
-        for_each_key = heads // len(k)
-        times = processes // math.gcd(len(k), processes)  # so that every process has whole groups of heads
-        times = times if for_each_key % times == 0 else for_each_key
-        k, v = (x.repeat_interleave(times, 0) if times > 1 else x for x in (k, v))
+        """Compute what the unsharded plan would, from and for this process's tokens."""
+        heads = len(q)
+        tokens = self.plan.layout.tokens
+        processes = self.group.size
+        queries_per_key = heads // len(k)
+        # Repeat the key/value heads so that every process gets whole groups of heads.
+        repeats = processes // math.gcd(len(k), processes)
+        if queries_per_key % repeats != 0:
+            repeats = queries_per_key
+        if repeats > 1:
+            k = k.repeat_interleave(repeats, 0)
+            v = v.repeat_interleave(repeats, 0)
         q, k, v = (self.group.exchange(x.to(v.dtype), 0, 1, tokens) for x in (q, k, v))
-        sinks = None if sinks is None else self.group.own(sinks)
-        return self.group.exchange(
-            self.plan.attend(q, k, v, window=window, scaling=scaling, softcap=softcap, sinks=sinks), 1, 0, heads
-        )
+        if sinks is not None:
+            sinks = self.group.own(sinks)
+        out = self.plan.attend(q, k, v, window=window, scaling=scaling, softcap=softcap, sinks=sinks)
+        return self.group.exchange(out, 1, 0, heads)
 
 
 def _row_coordinates(layout: Layout, device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
-    """[T] record, position and branch (0 is the prompt) of every token of the row."""
+    """Return the record, position and branch (0 is the prompt) of every token in the row, each [T]."""
     sizes = [(prompt, *responses) for prompt, responses in layout.records]
     record = np.repeat(np.arange(len(sizes)), layout.lengths)
-    position = np.concatenate([np.arange(n) + (i and size[0]) for size in sizes for i, n in enumerate(size)])
+    positions = []
+    for prompt, responses in layout.records:
+        positions.append(np.arange(prompt))
+        positions += [np.arange(length) + prompt for length in responses]
+    position = np.concatenate(positions)
     branch = np.concatenate([np.repeat(np.arange(len(size)), size) for size in sizes])
-    whole = [layout.gathered(torch.from_numpy(values)) for values in (record, position, branch)]
-    whole[0][: layout.shared] = _SHARED
-    moved = [on_device(values.numpy(), device) for values in whole]
+    gathered = [layout.gathered(torch.from_numpy(values)) for values in (record, position, branch)]
+    gathered[0][: layout.shared] = _SHARED
+    moved = [on_device(values.numpy(), device) for values in gathered]
     return moved[0], moved[1], moved[2]
 
 
 @functools.lru_cache(maxsize=2)
 def plan_of(layout: Layout) -> PackedPlan:
-    """The plan of a row: policy, critic and reference read the same one."""
+    """Return the plan of a row, cached so that policy, critic and reference share it."""
     return PackedPlan(layout)
 
 
 def visible_blocks(layout: Layout, window: int | None) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-    """Which blocks of keys each block of queries sees in part, and which it sees whole: [Q] their number and [Q, K] their indices, twice.
+    """Return the key blocks that each query block sees partially, and those that it sees fully.
 
-    Computed from lengths, without a [T, T] mask: the keys that a token sees are three ranges, in the prefix that all prompts share, in the
-    rest of its prompt and in its response.
+    The result is the [Q] counts and [Q, K] indices of the partial blocks, then those of the full blocks. It is computed
+    from lengths, without a [T, T] mask: the keys that a token sees are three ranges, in the prefix that all prompts
+    share, in the rest of its prompt and in its response.
     """
-    shared, ranges, at = layout.shared, [], layout.shared
-    parts = (
-        [(0, shared, [(0, 0, shared)])] if shared else []
-    )  # first position, tokens, and (place, first position, tokens) of the keys
+    shared = layout.shared
+    # A segment is (first position, tokens, key ranges); a key range is (offset in the row, first position, tokens).
+    segments = []
+    if shared:
+        segments.append((0, shared, [(0, 0, shared)]))
+    row_length = shared
     for prompt, responses in layout.records:
-        own = [(0, 0, shared), (at, shared, prompt - shared)]
-        parts.append((shared, prompt - shared, own))
-        at += prompt - shared
+        prompt_keys = [(0, 0, shared), (row_length, shared, prompt - shared)]
+        segments.append((shared, prompt - shared, prompt_keys))
+        row_length += prompt - shared
         for size in responses:
-            parts.append((prompt, size, [*own, (at, prompt, size)]))
-            at += size
-    for start, tokens, keys in parts:
+            segments.append((prompt, size, [*prompt_keys, (row_length, prompt, size)]))
+            row_length += size
+
+    ranges = []
+    for start, tokens, keys in segments:
         position = np.arange(start, start + tokens)
-        first = np.maximum(position - (window or at) + 1, 0)
-        of = [
-            (place + np.clip(first - begin, 0, size), place + np.clip(position + 1 - begin, 0, size))
-            for place, begin, size in keys
-        ]
-        ranges.append(np.stack([np.stack(one) for one in of + [(position * 0,) * 2] * (3 - len(of))]))
+        first_visible = np.maximum(position - (window or row_length) + 1, 0)
+        bounds = np.zeros((3, 2, tokens), dtype=position.dtype)  # unused ranges stay empty
+        for index, (offset, begin, size) in enumerate(keys):
+            bounds[index, 0] = offset + np.clip(first_visible - begin, 0, size)
+            bounds[index, 1] = offset + np.clip(position + 1 - begin, 0, size)
+        ranges.append(bounds)
     starts, ends = np.concatenate(ranges, 2).transpose(1, 0, 2)
-    count = -(-at // BLOCK)
-    seen = np.zeros((count, count), dtype=np.int64)
-    for row in range(count):
-        rows, edges = slice(row * BLOCK, (row + 1) * BLOCK), count * BLOCK + 1
-        change = np.bincount(starts[:, rows].ravel(), minlength=edges) - np.bincount(
-            ends[:, rows].ravel(), minlength=edges
-        )
-        seen[row] = change.cumsum()[:-1].reshape(count, BLOCK).sum(1)
-    whole = seen == BLOCK**2
-    in_part = (seen > 0) & ~whole
-    listed = lambda mask: (mask.sum(1, dtype=np.int32), np.argsort(~mask, 1, kind="stable").astype(np.int32))
-    return *listed(in_part), *listed(whole)
+
+    blocks = -(-row_length // BLOCK)
+    edges = blocks * BLOCK + 1
+    visible_pairs = np.zeros((blocks, blocks), dtype=np.int64)
+    for block in range(blocks):
+        queries = slice(block * BLOCK, (block + 1) * BLOCK)
+        opened = np.bincount(starts[:, queries].ravel(), minlength=edges)
+        closed = np.bincount(ends[:, queries].ravel(), minlength=edges)
+        visible_pairs[block] = (opened - closed).cumsum()[:-1].reshape(blocks, BLOCK).sum(1)
+    full = visible_pairs == BLOCK**2
+    partial = (visible_pairs > 0) & ~full
+    return *_list_blocks(partial), *_list_blocks(full)
+
+
+def _list_blocks(mask: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Convert a [Q, K] block mask to FlexAttention's form: [Q] counts, and [Q, K] indices with the set blocks first."""
+    return mask.sum(1, dtype=np.int32), np.argsort(~mask, 1, kind="stable").astype(np.int32)
 
 
 def _example(dtype: torch.dtype) -> tuple[Any, ...]:
@@ -185,37 +209,36 @@ def attention(
     softcap: float | None,
     sinks: Tensor | None,
 ) -> Tensor:
-    """[H, T, d] attention of queries [H, T, d] over keys and values [Hkv, T, d], prompt by prompt and response by response."""
+    """Attend [H, T, d] queries over [Hkv, T, d] keys and values, one prompt or response at a time; [H, T, d]."""
     q, k, v = (layout.spread(x.to(v.dtype), 1) for x in (q, k, v))
     out = []
-    for (prompt, responses), *parts in zip(
-        layout.records, *(x.split(layout.lengths, 1) for x in (q, k, v)), strict=True
-    ):
-        (q0, *qs), (k0, *ks), (v0, *vs) = (x.split((prompt, *responses), 1) for x in parts)
-        out.append(_causal_attention(q0, k0, v0, window, scaling, softcap, sinks))
-        for a, b, c in zip(qs, ks, vs, strict=True):
-            out.append(
-                _causal_attention(a, torch.cat((k0, b), 1), torch.cat((v0, c), 1), window, scaling, softcap, sinks)
-            )
+    q_records, k_records, v_records = (x.split(layout.lengths, 1) for x in (q, k, v))
+    for (prompt, responses), *qkv in zip(layout.records, q_records, k_records, v_records, strict=True):
+        q_parts, k_parts, v_parts = (x.split((prompt, *responses), 1) for x in qkv)
+        out.append(_causal_attention(q_parts[0], k_parts[0], v_parts[0], window, scaling, softcap, sinks))
+        for q_response, k_response, v_response in zip(q_parts[1:], k_parts[1:], v_parts[1:], strict=True):
+            keys = torch.cat((k_parts[0], k_response), 1)
+            values = torch.cat((v_parts[0], v_response), 1)
+            out.append(_causal_attention(q_response, keys, values, window, scaling, softcap, sinks))
     return layout.gathered(torch.cat(out, 1), 1)
 
 
 def _causal_attention(
     q: Tensor, k: Tensor, v: Tensor, window: int | None, scaling: float, softcap: float | None, sinks: Tensor | None
 ) -> Tensor:
-    """[H, n, d] attention of the last n tokens, queries [H, n, d], over keys and values [Hkv, K, d]."""
+    """Attend the [H, n, d] queries of the last n tokens over [Hkv, K, d] keys and values, giving [H, n, d]."""
     position = torch.arange(k.shape[1], device=q.device)
     distance = position[k.shape[1] - q.shape[1] :, None] - position
-    seen = (distance >= 0) & (distance < (window or 2**40))
+    visible = (distance >= 0) & (distance < (window or 2**40))
     if softcap is None and sinks is None:
         return F.scaled_dot_product_attention(
-            q[None], k[None], v[None], attn_mask=seen, scale=scaling, enable_gqa=len(q) != len(k)
+            q[None], k[None], v[None], attn_mask=visible, scale=scaling, enable_gqa=len(q) != len(k)
         )[0]
     k, v = (x.repeat_interleave(len(q) // len(k), 0) for x in (k, v))
     scores = torch.matmul(q * scaling, k.mT)
     if softcap is not None:
         scores = torch.tanh(scores / softcap) * softcap
-    scores = scores.masked_fill(~seen, torch.finfo(scores.dtype).min)
+    scores = scores.masked_fill(~visible, torch.finfo(scores.dtype).min)
     if sinks is not None:
         scores = torch.cat([scores, sinks.to(scores.dtype).view(-1, 1, 1).expand(-1, q.shape[1], 1)], -1)
     weights = torch.softmax(scores, -1, dtype=torch.promote_types(scores.dtype, torch.float32))
@@ -224,10 +247,11 @@ def _causal_attention(
 
 @functools.cache
 def fused_attention(backend: str = "inductor") -> Any:
-    """FlexAttention compiled into one kernel for each form of attention that a model has."""
+    """Compile FlexAttention, which gives one kernel for each form of attention that a model has."""
     from torch.nn.attention.flex_attention import flex_attention
 
-    # Beyond the limit PyTorch would give up. Models have up to two forms of attention, and several models may be in one process.
+    # PyTorch stops compiling beyond this limit. A model has up to two forms of attention, and one process may hold
+    # several models.
     torch._dynamo.config.recompile_limit = max(64, torch._dynamo.config.recompile_limit)
     return torch.compile(flex_attention, fullgraph=True, backend=backend)
 
@@ -254,54 +278,54 @@ def _flex_attention(
 
     on_gpu = q.device.type in GPUS
     attend = fused_attention() if on_gpu else flex.flex_attention
-    q, k = (
-        q.to(v.dtype),
-        k.to(v.dtype),
-    )  # under autocast rotary embedding makes them fp32, and the kernel would be too: 12 times slower
-    modify = None if softcap is None else _soft_cap(softcap)
-    options: dict[str, Any] = {
-        "kernel_options": kernel_options(q.shape[-1], _shared_memory(q.device)) if on_gpu else None
-    }
+    # Under autocast the rotary embedding returns fp32, and an fp32 kernel is 12 times slower.
+    q = q.to(v.dtype)
+    k = k.to(v.dtype)
+    score_mod = None if softcap is None else _soft_cap(softcap)
+    options: dict[str, Any] = {"kernel_options": None}
+    if on_gpu:
+        options["kernel_options"] = kernel_options(q.shape[-1], _shared_memory(q.device))
     if sinks is not None:
         options["return_aux"] = flex.AuxRequest(lse=True)
-    made = attend(
+    result = attend(
         q[None],
         k[None],
         v[None],
-        modify,
+        score_mod,
         plan.block_mask(window, q.device),
         scaling,
         q.shape[0] != k.shape[0],
         **options,
     )
     if sinks is None:
-        return made[0]
-    out, aux = made  # a sink is one more key without a value: it takes its share of the weights
+        return result[0]
+    out, aux = result  # a sink is an extra key without a value: it only takes a share of the attention weights
     return out[0] * torch.sigmoid(aux.lse[0] - sinks[:, None].float()).to(out.dtype)[..., None]
 
 
 def kernel_options(width: int, shared_memory: int) -> dict[str, int] | None:
-    """What heads of more than 64 numbers need where a block of threads has little memory, as on an RTX 3090, 4090 or 5090.
+    """Return FlexAttention options for heads wider than 64 on GPUs with little shared memory (RTX 3090, 4090, 5090).
 
-    `python -m benchmarks.kernels` compiles the kernels for these cards and says what they need.
+    `python -m benchmarks.kernels` compiles the kernels for these cards and reports what they need.
     """
     if width <= 64 or shared_memory >= 160 * 1024:
         return None
-    blocks = (
-        {"fwd_BLOCK_N": 32, **{f"bwd_BLOCK_{side}": 32 for side in ("M1", "N1", "M2", "N2")}} if width > 128 else {}
-    )
-    return {"fwd_num_stages": 2, **blocks}
+    options = {"fwd_num_stages": 2}
+    if width > 128:
+        options["fwd_BLOCK_N"] = 32
+        options |= {f"bwd_BLOCK_{side}": 32 for side in ("M1", "N1", "M2", "N2")}
+    return options
 
 
 @functools.cache
 def _shared_memory(device: torch.device) -> int:
-    """Bytes of fast memory that a block of threads may ask for; a large number where PyTorch does not tell."""
+    """Return the bytes of shared memory that a thread block may request; a large number if it is not reported."""
     properties = torch.get_device_module(device).get_device_properties(device)
     return int(getattr(properties, "shared_memory_per_block_optin", 2**20))
 
 
 class Plan(Protocol):
-    """What a packed row's attention is to do; one call of the model is one plan."""
+    """The attention to compute for a packed row. Each forward pass of the model uses one plan."""
 
     def attend(
         self,
@@ -330,10 +354,11 @@ def packed_attention(
     packed_plan: Plan | None = None,
     **options: Any,
 ) -> tuple[Tensor, None]:
-    """Attention of one packed row: [1, H, T, d] queries over [1, Hkv, T, d] keys, to [1, T, H, d]. Called by transformers."""
+    """Attend [1, H, T, d] queries over [1, Hkv, T, d] keys of a packed row: [1, T, H, d]. Called by transformers."""
     if packed_plan is None:
         raise ValueError(
-            "packed attention was called without its plan: the model does not pass keyword arguments on to its attention"
+            "packed attention was called without its plan: the model does not pass keyword arguments on to its "
+            "attention"
         )
     unknown = [name for name in _REFUSED if options.get(name) is not None]
     if unknown:
@@ -342,7 +367,8 @@ def packed_attention(
         sliding_window = attention_mask.tokens
     elif attention_mask is not None:
         raise ValueError("the model adds a mask of its own to the attention scores")
-    scaling = query.shape[-1] ** -0.5 if scaling is None else scaling
+    if scaling is None:
+        scaling = query.shape[-1] ** -0.5
     out = packed_plan.attend(
         query[0], key[0], value[0], window=sliding_window, scaling=scaling, softcap=softcap, sinks=s_aux
     )
@@ -351,14 +377,15 @@ def packed_attention(
 
 @dataclass(frozen=True)
 class SlidingWindow:
-    """Stands in the place of an attention mask: a token attends to itself and the `tokens - 1` before it."""
+    """Placeholder for an attention mask: a token attends to itself and the `tokens - 1` before it."""
 
     tokens: int
 
 
 def _window_only(*args: Any, config: Any = None, local_size: int | None = None, **options: Any) -> SlidingWindow | None:
-    """What transformers passes to a layer as its attention mask. The plan holds the mask itself, but only some architectures pass their
-    sliding window to the attention function too.
+    """Return what transformers passes to a layer as its attention mask: only the sliding window, if there is one.
+
+    The plan holds the mask itself, but not every architecture passes its sliding window to the attention function.
     """
     if local_size is None:
         return None

@@ -1,4 +1,4 @@
-"""Compares a student's distribution of each token with a teacher's, without the logits of all positions in memory at once."""
+"""Divergence between a student's and a teacher's token distributions for distillation, chunked to save memory."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from preftune.models.logprobs import CHUNK_BYTES, GPU_CHUNK_BYTES, KEPT_BYTES, f
 from preftune.models.policy import LanguageModel, language_head
 
 ARRAYS = 4
-"""Arrays of the size of the logits that a comparison keeps for its backward pass."""
+"""Number of logits-sized arrays that a comparison keeps for its backward pass."""
 
 
 @dataclass(frozen=True)
 class Predictions:
-    """What makes a model's log-probabilities of M tokens, V in its vocabulary: hidden states and the language head."""
+    """Hidden states and language head, from which the log-probabilities of M tokens over V entries are computed."""
 
     hidden: Tensor
     """[M, D]"""
     weight: Tensor
     """[V, D]"""
     options: dict[str, Any]
-    """Bias, scale, soft cap and type of the products."""
+    """Bias, scale, soft cap and compute dtype."""
     swapped: tuple[int, int] | None = None
-    """Two tokens of which each stands for the other: what ends a turn for the student, and for the teacher."""
+    """Two tokens whose logits are swapped: the student's and the teacher's end-of-turn token."""
 
     @classmethod
     def of(cls, model: LanguageModel, batch: Batch, swapped: tuple[int, int] | None = None) -> Predictions:
-        """Those of the batch's tokens in the loss, at its temperature."""
+        """Run the model and return its predictions for the batch's loss tokens, at the batch's temperature."""
         batch = batch.predicting
         return cls.of_states(model, model.states(batch), batch, swapped)
 
@@ -41,28 +41,32 @@ class Predictions:
     def of_states(
         cls, model: LanguageModel, states: Tensor, batch: Batch, swapped: tuple[int, int] | None = None
     ) -> Predictions:
-        """The same from the [T, D] hidden states of `batch.predicting`."""
+        """Return the predictions for the loss tokens from the [T, D] hidden states of `batch.predicting`."""
         weight, options = language_head(model.backbone)
         options["scale"] /= batch.temperature
         return cls(states.index_select(0, batch.predict), weight, options, swapped)
 
     def logprobs(self, rows: slice, vocabulary: int) -> Tensor:
-        """[B, V] log-probabilities of the first `vocabulary` tokens at some of the places: models may have unused ones behind them."""
+        """Compute [B, V] log-probabilities at the positions `rows`.
+
+        Only the first `vocabulary` tokens count: models may have unused ones after them.
+        """
         compute = self.options["compute"]
         products = self.hidden[rows].to(compute) @ self.weight[:vocabulary].to(compute).T
         bias = self.options["bias"]
-        logits = finish_logits(products, None if bias is None else bias[:vocabulary], self.options["softcap"])
+        if bias is not None:
+            bias = bias[:vocabulary]
+        logits = finish_logits(products, bias, self.options["softcap"])
         if self.swapped is not None:
             logits = logits.clone()
             logits[:, list(self.swapped)] = logits[:, list(reversed(self.swapped))]
-        return torch.log_softmax(
-            logits.to(torch.promote_types(logits.dtype, torch.float32)) * self.options["scale"], -1
-        )
+        logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
+        return torch.log_softmax(logits * self.options["scale"], -1)
 
 
 @dataclass(frozen=True)
 class TopTokens:
-    """A teacher's likeliest tokens, as they were recorded."""
+    """A teacher's recorded top-k tokens."""
 
     ids: Tensor
     """[M, K]"""
@@ -72,7 +76,7 @@ class TopTokens:
 
 @dataclass(frozen=True)
 class Compared:
-    """Of M tokens."""
+    """The result of comparing student and teacher at M tokens."""
 
     logprobs: Tensor
     """[M] under the student."""
@@ -81,51 +85,54 @@ class Compared:
     divergence: Tensor
     """[M] of the student's distribution from the teacher's."""
     teacher_logprobs: Tensor | None = None
-    """[M] under the teacher, where it told all its log-probabilities."""
+    """[M] under the teacher, if its full distribution is available."""
 
 
 def compare(student: Predictions, targets: Tensor, teacher: Predictions | TopTokens, mix: float) -> Compared:
-    """The student's log-probabilities of `targets` [M], and how far its distributions are from the teacher's (see `losses.kl`).
+    """Compute the student's log-probabilities of `targets` [M] and its divergence from the teacher (see `losses.kl`).
 
-    The student's have a gradient. Where it would take much memory, the logits are computed again in the backward pass.
+    The student's results have a gradient. If keeping the logits would take much memory, they are recomputed in the
+    backward pass.
     """
     size = len(student.weight)
-    rows = max(1, (CHUNK_BYTES if student.hidden.device.type == "cpu" else GPU_CHUNK_BYTES) // (4 * size))
+    chunk_bytes = CHUNK_BYTES if student.hidden.device.type == "cpu" else GPU_CHUNK_BYTES
+    chunks = _split_rows(len(targets), size, chunk_bytes)
     if ARRAYS * len(targets) * size * 4 <= KEPT_BYTES or not torch.is_grad_enabled():
-        parts = [_compare(student, targets, teacher, mix, slice(at, at + rows)) for at in range(0, len(targets), rows)]
+        parts = [_compare(student, targets, teacher, mix, rows) for rows in chunks]
     else:
         parts = [
-            checkpoint(
-                _compare,
-                student,
-                targets,
-                teacher,
-                mix,
-                slice(at, at + rows),
-                use_reentrant=False,
-                preserve_rng_state=False,
-            )
-            for at in range(0, len(targets), rows)
+            checkpoint(_compare, student, targets, teacher, mix, rows, use_reentrant=False, preserve_rng_state=False)
+            for rows in chunks
         ]
-    joined = [None if each[0] is None else torch.cat(each) for each in zip(*parts, strict=True)]
-    return Compared(*joined)  # type: ignore[arg-type]
+    fields = [None if field[0] is None else torch.cat(field) for field in zip(*parts, strict=True)]
+    return Compared(*fields)  # type: ignore[arg-type]
+
+
+def _split_rows(count: int, vocabulary: int, chunk_bytes: int) -> list[slice]:
+    """Split `count` positions into chunks whose fp32 logits take at most `chunk_bytes`, with at least one row each."""
+    rows = max(1, chunk_bytes // (4 * vocabulary))
+    return [slice(start, start + rows) for start in range(0, count, rows)]
 
 
 def _compare(
     student: Predictions, targets: Tensor, teacher: Predictions | TopTokens, mix: float, rows: slice
 ) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
-    """The fields of `Compared` at some of the places."""
+    """Compute the fields of `TeacherComparison` at the positions `rows`."""
     if isinstance(teacher, Predictions):
         vocabulary = min(len(student.weight), len(teacher.weight))
         with torch.no_grad():
-            theirs = teacher.logprobs(rows, vocabulary)
-        ours = student.logprobs(rows, vocabulary)
-        apart, told = divergence(ours, theirs, mix), _picked(theirs, targets[rows])
+            teacher_logp = teacher.logprobs(rows, vocabulary)
+        student_logp = student.logprobs(rows, vocabulary)
+        divergences = divergence(student_logp, teacher_logp, mix)
+        teacher_targets = _picked(teacher_logp, targets[rows])
     else:
-        ours = student.logprobs(rows, len(student.weight))
-        apart = divergence(with_rest(ours.gather(1, teacher.ids[rows])), with_rest(teacher.logprobs[rows]), mix)
-        told = None
-    return _picked(ours, targets[rows]), -torch.linalg.vecdot(ours.exp(), ours), apart, told
+        student_logp = student.logprobs(rows, len(student.weight))
+        student_top = with_rest(student_logp.gather(1, teacher.ids[rows]))
+        divergences = divergence(student_top, with_rest(teacher.logprobs[rows]), mix)
+        teacher_targets = None
+    student_targets = _picked(student_logp, targets[rows])
+    entropy = -torch.linalg.vecdot(student_logp.exp(), student_logp)
+    return student_targets, entropy, divergences, teacher_targets
 
 
 def _picked(logprobs: Tensor, targets: Tensor) -> Tensor:
@@ -134,20 +141,16 @@ def _picked(logprobs: Tensor, targets: Tensor) -> Tensor:
 
 @torch.no_grad()
 def picked(predictions: Predictions, targets: Tensor, vocabulary: int) -> Tensor:
-    """[M] log-probabilities of `targets` [M] among the first `vocabulary` tokens."""
-    rows = max(1, CHUNK_BYTES // (4 * len(predictions.weight)))
+    """Compute the [M] log-probabilities of `targets` [M] among the first `vocabulary` tokens."""
     size = min(vocabulary, len(predictions.weight))
-    places = [slice(at, at + rows) for at in range(0, len(targets), rows)]
-    return torch.cat([_picked(predictions.logprobs(place, size), targets[place]) for place in places])
+    chunks = _split_rows(len(targets), len(predictions.weight), CHUNK_BYTES)
+    return torch.cat([_picked(predictions.logprobs(rows, size), targets[rows]) for rows in chunks])
 
 
 @torch.no_grad()
 def top_tokens(predictions: Predictions, k: int, vocabulary: int) -> TopTokens:
-    """The `k` likeliest tokens at each place, of the student's `vocabulary`."""
-    rows = max(1, CHUNK_BYTES // (4 * len(predictions.weight)))
+    """Return the `k` most likely tokens at each position, among the student's `vocabulary`."""
     size = min(vocabulary, len(predictions.weight))
-    parts = [
-        predictions.logprobs(slice(at, at + rows), size).topk(min(k, size))
-        for at in range(0, len(predictions.hidden), rows)
-    ]
+    chunks = _split_rows(len(predictions.hidden), len(predictions.weight), CHUNK_BYTES)
+    parts = [predictions.logprobs(rows, size).topk(min(k, size)) for rows in chunks]
     return TopTokens(torch.cat([part.indices for part in parts]), torch.cat([part.values for part in parts]))

@@ -1,7 +1,7 @@
-"""On a GPU, one kernel each for what a layer does between its matrix products: norm, gate, rotation, and the sum with a LoRA adapter.
+"""Fused GPU kernels for the steps between a layer's matmuls: RMSNorm, gated activation, RoPE and the LoRA sum.
 
-Written plainly, each of them reads and writes the same numbers up to seven times, which takes as long as the matrix products. torch.compile
-makes the kernels. They are tried once in a process; where that fails, everything runs as it is written.
+In eager mode each of them reads and writes the same data up to seven times, which takes as long as the matmuls.
+torch.compile generates the kernels. They are tested once per process; if that fails, everything runs in eager mode.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from preftune.language import t
 
 Function = TypeVar("Function", bound=Callable[..., Tensor])
 GPUS = ("cuda", "xpu")
-"""Devices that torch.compile makes kernels for."""
+"""Device types for which torch.compile generates kernels."""
 NORMED = re.compile(r"residual = (\w+)\s+\1 = self\.(\w+)\(\1\)\n")
-"""A layer goes on with its normed input, and adds the result to the input itself."""
+"""Matches the source of a pre-norm layer, which continues with its normed input and keeps the input as residual."""
 ROTATION = "apply_rotary_pos_emb"
-"""The function in a model's file that rotates queries and keys."""
+"""The function in a model's module that applies RoPE to queries and keys."""
 
 
 class Kernels:
-    """Whether compiled kernels are used; `fuse` decides that."""
+    """Whether compiled kernels are used; `enable_fused_kernels` decides that."""
 
     on = False
 
 
 def one_kernel(plain: Function) -> Function:
-    """Run the function as one compiled kernel where its tensors are on a GPU and compiling works."""
+    """Decorate a function to run as one compiled kernel if its tensors are on a GPU and compiling works."""
 
     @functools.cache
     def compiled() -> Callable[..., Tensor]:
@@ -48,19 +48,26 @@ def one_kernel(plain: Function) -> Function:
 
     @functools.wraps(plain)
     def call(*arguments: Any) -> Tensor:
-        return compiled()(*arguments) if Kernels.on and arguments[0].device.type in GPUS else plain(*arguments)
+        if Kernels.on and arguments[0].device.type in GPUS:
+            return compiled()(*arguments)
+        return plain(*arguments)
 
     return cast(Function, call)
 
 
 def _for_products(x: Tensor) -> torch.dtype | None:
-    """The type that a linear layer casts its input to. What only such layers read is written in it, and not cast by each of them."""
-    return torch.get_autocast_dtype(x.device.type) if torch.is_autocast_enabled(x.device.type) else None
+    """Return the dtype that autocast gives a linear layer's input; None without autocast.
+
+    A tensor that only linear layers read is written in this dtype, so that they don't each cast it.
+    """
+    if torch.is_autocast_enabled(x.device.type):
+        return torch.get_autocast_dtype(x.device.type)
+    return None
 
 
 @one_kernel
 def norm(x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype | None = None) -> Tensor:
-    """RMSNorm (1910.07467) as Llama has it."""
+    """Apply Llama's RMSNorm (1910.07467)."""
     wide = x.float()
     normed = weight * (wide * torch.rsqrt(wide.square().mean(-1, keepdim=True) + eps)).to(x.dtype)
     return normed if dtype is None else normed.to(dtype)
@@ -68,11 +75,10 @@ def norm(x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype | None = None
 
 @one_kernel
 def norm_around_one(x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype | None = None) -> Tensor:
-    """RMSNorm as Gemma has it, whose weights are differences from 1."""
+    """Apply Gemma's RMSNorm, whose weights are offsets from 1."""
     wide = x.float()
-    return (wide * torch.rsqrt(wide.square().mean(-1, keepdim=True) + eps) * (1.0 + weight.float())).to(
-        dtype or x.dtype
-    )
+    normed = wide * torch.rsqrt(wide.square().mean(-1, keepdim=True) + eps) * (1.0 + weight.float())
+    return normed.to(dtype or x.dtype)
 
 
 def _norm_for_products(formula: Callable[..., Tensor], module: nn.Module, x: Tensor) -> Tensor:
@@ -92,94 +98,101 @@ def _gelu(gate: Tensor, up: Tensor, dtype: torch.dtype | None) -> Tensor:
 
 
 def gated_silu(gate: Tensor, up: Tensor) -> Tensor:
-    """The gate of SwiGLU (2002.05202), for the linear layer after it."""
+    """Apply the SwiGLU gate (2002.05202), in the input dtype of the next linear layer."""
     return _silu(gate, up, _for_products(up))
 
 
 def gated_gelu(gate: Tensor, up: Tensor) -> Tensor:
-    """The gate of GeGLU (2002.05202), with the approximate GELU, for the linear layer after it."""
+    """Apply the GeGLU gate (2002.05202) with approximate GELU, in the input dtype of the next linear layer."""
     return _gelu(gate, up, _for_products(up))
 
 
 @one_kernel
 def scaled_sum(result: Tensor, update: Tensor, scale: float) -> Tensor:
-    """result + scale * update in fp32 or better."""
+    """Compute result + scale * update in fp32 or higher precision."""
     return result.to(torch.promote_types(result.dtype, torch.float32)) + update * scale
 
 
 @one_kernel
 def rotated(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-    """Rotary embedding (2104.09864) of queries or keys as Llama has it."""
+    """Apply Llama's rotary position embedding (RoPE, 2104.09864) to queries or keys."""
     first, second = x.chunk(2, -1)
     return x * cos + torch.cat((-second, first), -1) * sin
 
 
 def rotate(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, unsqueeze_dim: int = 1) -> tuple[Tensor, Tensor]:
-    """Queries and keys with their rotary embedding, in the place of a function that transformers has in the file of each model.
+    """Apply RoPE to queries and keys. This replaces a function that transformers defines in each model's module.
 
-    Some models rotate only the first numbers of a head.
+    Some models rotate only the first dimensions of a head.
     """
-    cos, sin, width = cos.unsqueeze(unsqueeze_dim), sin.unsqueeze(unsqueeze_dim), cos.shape[-1]
+    width = cos.shape[-1]
+    cos = cos.unsqueeze(unsqueeze_dim)
+    sin = sin.unsqueeze(unsqueeze_dim)
     if width == q.shape[-1]:
         return rotated(q, cos, sin), rotated(k, cos, sin)
-    first, second = (torch.cat((rotated(x[..., :width], cos, sin), x[..., width:]), -1) for x in (q, k))
-    return first, second
+    q, k = (torch.cat((rotated(x[..., :width], cos, sin), x[..., width:]), -1) for x in (q, k))
+    return q, k
 
 
 def fuse(model: nn.Module, device: torch.device) -> str | None:
-    """Let norms, feed-forward blocks and rotations of a model for this device use one kernel each, where they have a usual form, in place.
+    """Patch the model's norms, feed-forward blocks and RoPE in place to use fused kernels, if they have a known form.
 
-    Returns a notice for the user if the GPU cannot. The model's weights may be anywhere, or missing.
+    Returns a notice for the user if the kernels don't work on this GPU. The model's weights may be on any device, or
+    missing.
     """
     if device.type not in GPUS:
         return None
-    if reason := _failure(device):
+    reason = _failure(device)
+    if reason:
         return t("No fused kernels on this GPU, training is slower ({reason}).", reason)
     Kernels.on = True
     replace_forwards(model, norms=(norm, norm_around_one), gates=(gated_silu, gated_gelu))
     for module in _norms_before_products(model):
-        if formula := formula_of(module):
+        formula = formula_of(module)
+        if formula:
             module.forward = functools.partial(_norm_for_products, formula, module)
-    for file in {sys.modules[type(module).__module__] for module in model.modules()}:
-        if _rotates(getattr(file, ROTATION, None)):
-            setattr(file, ROTATION, rotate)
+    for modeling_module in {sys.modules[type(module).__module__] for module in model.modules()}:
+        if _rotates(getattr(modeling_module, ROTATION, None)):
+            setattr(modeling_module, ROTATION, rotate)
     return None
 
 
 def _norms_before_products(model: nn.Module) -> Iterator[Any]:
-    """The norms whose output nothing reads but linear layers, as far as the code of the model's layers shows it."""
+    """Yield the norms whose output only linear layers read, as far as the source of the model's layers shows."""
     for layer in model.modules():
-        attention, block = getattr(layer, "self_attn", None), getattr(layer, "mlp", None)
+        attention = getattr(layer, "self_attn", None)
+        block = getattr(layer, "mlp", None)
         if hasattr(attention, "q_proj") and block is not None and formula_of(block):
-            with contextlib.suppress(OSError, TypeError):  # there is no source
-                yield from (getattr(layer, name) for _, name in NORMED.findall(inspect.getsource(type(layer).forward)))
+            with contextlib.suppress(OSError, TypeError):  # the source is not available
+                source = inspect.getsource(type(layer).forward)
+                yield from (getattr(layer, name) for _, name in NORMED.findall(source))
 
 
 def _rotates(function: Any) -> bool:
-    """Whether a function gives the numbers of `rotate`, also for heads that are rotated in part, if it takes them."""
-    if function in (None, rotate) or list(inspect.signature(function).parameters) != list(
-        inspect.signature(rotate).parameters
-    ):
+    """Return whether a function gives the results of `apply_rope`, also for partial rotation if it supports that."""
+    if function in (None, rotate):
         return False
-    q, k = torch.linspace(-3, 3, 4 * WIDTH).view(1, 2, 2, WIDTH), torch.linspace(2, -1, 2 * WIDTH).view(1, 1, 2, WIDTH)
-    cos, sin = q[:, 0].cos(), q[:, 0].sin()
+    if list(inspect.signature(function).parameters) != list(inspect.signature(rotate).parameters):
+        return False
+    q = torch.linspace(-3, 3, 4 * WIDTH).view(1, 2, 2, WIDTH)
+    k = torch.linspace(2, -1, 2 * WIDTH).view(1, 1, 2, WIDTH)
+    cos = q[:, 0].cos()
+    sin = q[:, 0].sin()
     for width in (WIDTH, WIDTH // 2):
-        part = cos[..., :width], sin[..., :width]
+        angles = cos[..., :width], sin[..., :width]
         try:
-            theirs = function(q, k, *part)
+            original = function(q, k, *angles)
         except (RuntimeError, TypeError, ValueError):
             return width < WIDTH
-        if not all(
-            a.shape == b.shape and torch.allclose(a, b, atol=1e-6)
-            for a, b in zip(theirs, rotate(q, k, *part), strict=True)
-        ):
-            return False
+        for expected, actual in zip(original, rotate(q, k, *angles), strict=True):
+            if expected.shape != actual.shape or not torch.allclose(expected, actual, atol=1e-6):
+                return False
     return True
 
 
 @functools.cache
 def _failure(device: torch.device) -> str:
-    """Why the kernels do not work on this device, forward and backward; empty if they do."""
+    """Test the kernels on this device, forward and backward, and return why they fail; empty if they work."""
     x, y, weight = (torch.linspace(-1, 1, n, device=device).requires_grad_() for n in (512, 512, 16))
     wide = x.view(32, 16)
     cases: list[tuple[Callable[..., Tensor], tuple[Any, ...]]] = [
@@ -188,47 +201,53 @@ def _failure(device: torch.device) -> str:
         (scaled_sum, (x, y, 0.5)),
         (rotated, (wide, wide.detach().cos(), wide.detach().sin())),
     ]
-    before = Kernels.on
+    was_on = Kernels.on
     try:
         for function, arguments in cases:
             results = []
-            for Kernels.on in (False, True):
-                made = function(*arguments)
-                results.append([made, *torch.autograd.grad(made.square().sum(), [x])])
+            for compiled in (False, True):
+                Kernels.on = compiled
+                output = function(*arguments)
+                results.append([output, *torch.autograd.grad(output.square().sum(), [x])])
             if not all(torch.allclose(a, b, atol=1e-3, rtol=1e-3) for a, b in zip(*results, strict=True)):
                 return t("the kernel for {function} gives other numbers", function.__name__)
-    except Exception as error:  # whatever Triton, the compiler or the driver raise, the plain way still works
+    except Exception as error:  # whatever Triton, the compiler or the driver raise, eager mode still works
         return f"{type(error).__name__}: {str(error).strip().splitlines()[0][:120]}{missing_compiler(str(error))}"
     finally:
-        Kernels.on = before
+        Kernels.on = was_on
     return ""
 
 
 def missing_compiler(error: str) -> str:
-    """What to install, if an error of Triton says that it could not build its kernels; else nothing."""
-    built = any(word in error for word in ("C compiler", "Python.h", "gcc", "clang"))
-    return ". GPU kernels need a C compiler and Python's headers: install gcc and python3-dev" if built else ""
+    """Return a hint on what to install if a Triton error shows that it could not build its kernels; else ""."""
+    if any(word in error for word in ("C compiler", "Python.h", "gcc", "clang")):
+        return ". GPU kernels need a C compiler and Python's headers: install gcc and python3-dev"
+    return ""
 
 
 Formula = Callable[..., Tensor]
 WIDTH = 8
-"""Numbers in a row of the layers that are tried."""
+"""Width of the small layers on which formulas are tested."""
 
 
 def replace_forwards(model: nn.Module, norms: Sequence[Formula], gates: Sequence[Formula]) -> None:
-    """Let each norm and block use the first formula that gives its own numbers: `norm(x, weight, eps)` or `gate(gate, up)`. In place.
+    """Patch each norm and feed-forward block in place to use the first formula that reproduces its output.
 
-    The model's weights may be anywhere, or missing.
+    A formula is `norm(x, weight, eps)` or `gate(gate, up)`. The model's weights may be on any device, or missing.
     """
     for module in model.modules():
-        if forward := _form(module, norms, gates):
+        forward = _form(module, norms, gates)
+        if forward:
             setattr(module, "forward", partial(forward, module))  # noqa: B010  (mypy refuses to replace a method)
 
 
 def formula_of(module: nn.Module) -> Formula | None:
-    """The formula that `replace_forwards` gave the module."""
+    """Return the formula that `replace_forwards` gave the module, if any."""
     forward = module.__dict__.get("forward")
-    return forward.args[0] if isinstance(forward, partial) and forward.func in (_norm, _feed_forward) else None
+    if isinstance(forward, partial) and forward.func in (_norm, _feed_forward):
+        formula: Formula = forward.args[0]
+        return formula
+    return None
 
 
 def _norm(formula: Formula, module: Any, x: Tensor) -> Tensor:
@@ -242,7 +261,7 @@ def _feed_forward(formula: Formula, module: Any, x: Tensor) -> Tensor:
 
 @torch.no_grad()
 def _form(module: nn.Module, norms: Sequence[Formula], gates: Sequence[Formula]) -> Callable[..., Tensor] | None:
-    """The forward pass that gives the module's own numbers, tried on a small copy with other weights; None without one."""
+    """Return the forward function that reproduces the module's output on a small copy with test weights, or None."""
     is_norm = type(module).__name__.endswith("RMSNorm") and isinstance(getattr(module, "weight", None), nn.Parameter)
     projections = ("gate_proj", "up_proj", "down_proj")
     if not is_norm and not {name for name, _ in module.named_children()} >= {*projections}:
@@ -253,15 +272,15 @@ def _form(module: nn.Module, norms: Sequence[Formula], gates: Sequence[Formula])
     with unset_fake_temporarily(), torch.device("cpu"), torch.random.fork_rng(devices=[]):
         if is_norm:
             small._parameters = {"weight": nn.Parameter(torch.linspace(0.5, 2, WIDTH))}
+            candidates = [partial(_norm, formula) for formula in norms]
         else:
             small._modules = module._modules | {name: nn.Linear(WIDTH, WIDTH) for name in projections}
+            candidates = [partial(_feed_forward, formula) for formula in gates]
         x = torch.linspace(-3, 3, 4 * WIDTH).view(4, WIDTH)
-        for form in (
-            (partial(_norm, norm) for norm in norms) if is_norm else (partial(_feed_forward, gate) for gate in gates)
-        ):
+        for forward in candidates:
             try:
-                if torch.allclose(form(small, x), type(module).forward(small, x), atol=1e-6, rtol=1e-5):
-                    return form
-            except (RuntimeError, TypeError, AttributeError):  # a module of another form
+                if torch.allclose(forward(small, x), type(module).forward(small, x), atol=1e-6, rtol=1e-5):
+                    return forward
+            except (RuntimeError, TypeError, AttributeError):  # the module has another structure
                 continue
     return None

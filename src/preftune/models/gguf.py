@@ -1,4 +1,4 @@
-"""Convert a .gguf file once into a plain model folder: transformers needs many seconds to read one, every time."""
+"""Cache a GGUF file as a plain model folder: transformers needs many seconds to dequantise one, on every load."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ from preftune.home import cache_home
 from preftune.runs.durable import let_others_read, sync_file
 
 LARGEST = 512 * 2**20
-"""Bytes of the largest file that is converted: its fp32 weights take up to eight times as much."""
+"""Size in bytes of the largest file that is converted: its fp32 weights take up to eight times as much."""
 
 
 def unpacked(file: Path) -> Path | None:
-    """The folder in the cache with the config, tokenizer and fp32 weights of `file`, made at its first use.
+    """Return the cache folder with the config, tokenizer and fp32 weights of `file`, converting it on first use.
 
-    None if the file is too large, the disk is full or read-only, or transformers cannot read the file: reading it then says why.
+    Returns None if the file is too large, the disk is full or read-only, or transformers cannot read the file; loading
+    the file directly then reports why.
     """
     try:
         if file.stat().st_size > LARGEST:
@@ -46,16 +47,16 @@ def unpacked(file: Path) -> Path | None:
 
 
 def _unpack(file: Path, folder: Path) -> None:
-    """Write the folder, completely or not at all; the caller holds the lock."""
+    """Convert the file and write the folder atomically. The caller holds the lock."""
     if shutil.disk_usage(folder.parent).free < 16 * file.stat().st_size:
         raise OSError("not enough disk space")
     temporary = folder.parent / ".tmp"
     shutil.rmtree(temporary, ignore_errors=True)  # a killed process may have left it
     try:
-        read = {"gguf_file": file.name, "trust_remote_code": False}
+        options = {"gguf_file": file.name, "trust_remote_code": False}
         with _read_once():
-            model: Any = AutoModelForCausalLM.from_pretrained(file.parent, dtype=torch.float32, **read)
-            tokenizer = AutoTokenizer.from_pretrained(file.parent, **read)
+            model: Any = AutoModelForCausalLM.from_pretrained(file.parent, dtype=torch.float32, **options)
+            tokenizer = AutoTokenizer.from_pretrained(file.parent, **options)
         model.hf_quantizer = None  # the weights are plain tensors now
         del model.config.quantization_config
         model.save_pretrained(temporary)
@@ -70,15 +71,15 @@ def _unpack(file: Path, folder: Path) -> None:
 
 @contextmanager
 def _read_once() -> Iterator[None]:
-    """Keep what transformers 5.23 asks gguf for again and again: the same file three times, the same table of names for every layer."""
+    """Cache the gguf calls that transformers 5.23 repeats: it reads the file three times, and a name map per layer."""
     import gguf  # an optional package
 
     names = ("GGUFReader", "get_tensor_name_map")
-    before = {name: getattr(gguf, name) for name in names}
-    for name, function in before.items():
+    originals = {name: getattr(gguf, name) for name in names}
+    for name, function in originals.items():
         setattr(gguf, name, functools.cache(function))
     try:
         yield
     finally:
-        for name, function in before.items():
+        for name, function in originals.items():
             setattr(gguf, name, function)

@@ -1,4 +1,4 @@
-"""How a model reads a batch: as one packed row, or as padded rows where packing does not give the model's own numbers."""
+"""Choose between sequence packing and padding: a batch is one packed row unless that changes the model's outputs."""
 
 from __future__ import annotations
 
@@ -21,44 +21,58 @@ from preftune.models.rounding import TOLERANCE
 
 SMALL = ((7, (4, 2, 5)), (3, (6,)))
 LONG = ((40, (30, 20, 35)), (50, (60,)), (20, (45, 25)))
-"""Tokens of records' prompts, after what they share, and responses. FlexAttention has other kernels for rows of less than 256 tokens."""
+"""Lengths of each probe record's prompt (after the shared prefix) and responses.
+
+FlexAttention uses other kernels for rows of fewer than 256 tokens.
+"""
 
 
 def undivided(config: Any) -> UserError:
-    """The error where processes are to share the texts of a model with this config, which needs padded rows."""
+    """Return the error for sequence parallelism with a model that needs padded rows."""
     what = t("processes cannot share the texts of {type}: it does not read them as one packed row", config.model_type)
     return UserError(what, where="sequence_parallel", fix="Leave it out.")
 
 
 def probe_trees(vocabulary: int, shapes: Sequence[tuple[int, Sequence[int]]] = SMALL) -> list[TokenizedRecord]:
-    """Records of arbitrary tokens with a shared prefix, on which two ways to read a batch can be compared."""
+    """Create records of random tokens with a shared prefix, on which packed and padded rows can be compared."""
     rng = np.random.default_rng(0)
-    draw = lambda n: np.asarray(rng.integers(0, vocabulary, n))
-    shared, made = draw(10), []
-    for p, rs in shapes:
-        prompt, responses, n = np.concatenate([shared, draw(p)]), tuple(draw(r) for r in rs), len(rs)
-        made.append(TokenizedRecord("probe", "", prompt, responses, (True,) * n, np.zeros(n), np.zeros((n, n))))
-    return made
+
+    def sample_tokens(count: int) -> np.ndarray:
+        return np.asarray(rng.integers(0, vocabulary, count))
+
+    shared = sample_tokens(10)
+    records = []
+    for prompt_length, response_lengths in shapes:
+        prompt = np.concatenate([shared, sample_tokens(prompt_length)])
+        responses = tuple(sample_tokens(length) for length in response_lengths)
+        n = len(responses)
+        records.append(TokenizedRecord("probe", "", prompt, responses, (True,) * n, np.zeros(n), np.zeros((n, n))))
+    return records
 
 
 def require_divisible(source: ModelSource, processes: int) -> None:
-    """Raise UserError, before the model is loaded, if so many processes cannot share a text that it reads."""
+    """Raise UserError, before loading the model, if it can't run sequence-parallel on this many processes."""
     while source.base is not None:
         source = source.base
     config = read_config(source.plain)
-    kind: Any = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), PreTrainedModel)
+    model_class: Any = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), PreTrainedModel)
     heads = config.get_text_config().num_attention_heads
     if processes > heads:
         what = t("the attention of this model has {heads} heads, too few for {n} processes", heads, processes)
         raise UserError(what, where="sequence_parallel", fix=t("Set it to {n} or less.", heads))
-    if kind._is_stateful or (kind is not PreTrainedModel and not kind._can_set_attn_implementation()):
+    if model_class._is_stateful:
+        raise undivided(config)
+    if model_class is not PreTrainedModel and not model_class._can_set_attn_implementation():
         raise undivided(config)
 
 
 def layout_gap(model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord]) -> float:
-    """Largest difference between packed and padded hidden states, relative to the largest padded one. Leaves the layout as it was."""
+    """Return the largest difference between packed and padded hidden states, relative to the largest padded one.
+
+    The model's layout is left unchanged.
+    """
     batch = collate(tokenized).to(model.backbone.device)
-    before = model.backbone.packed
+    was_packed = model.backbone.packed
     try:
         with torch.no_grad():
             model.backbone.use_packed(False)
@@ -66,16 +80,22 @@ def layout_gap(model: LanguageModel | RewardModel, tokenized: Sequence[Tokenized
             model.backbone.use_packed(True)
             packed = model.states(batch).float()
     finally:
-        model.backbone.use_packed(before)
+        model.backbone.use_packed(was_packed)
     return float((packed - padded).abs().max() / padded.abs().max().clamp(min=1e-6))
 
 
 def gradient_gap(model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord]) -> float:
-    """Largest difference between the gradients of a weight of the first layer, packed and padded, relative to the largest padded one."""
-    batch, backbone = collate(tokenized).to(model.backbone.device), model.backbone
+    """Return the largest difference between a first-layer weight's packed and padded gradients.
+
+    It is relative to the largest padded gradient.
+    """
+    backbone = model.backbone
+    batch = collate(tokenized).to(backbone.device)
     weights = list(backbone.decoder.parameters())
-    weight, before = next((p for p in weights if p.ndim == 1), weights[-1]), backbone.packed
-    trained, found = weight.requires_grad, list[Tensor]()
+    weight = next((parameter for parameter in weights if parameter.ndim == 1), weights[-1])
+    was_packed = backbone.packed
+    required_grad = weight.requires_grad
+    gradients: list[Tensor] = []
     weight.requires_grad_(True)
     try:
         with torch.enable_grad():
@@ -83,58 +103,65 @@ def gradient_gap(model: LanguageModel | RewardModel, tokenized: Sequence[Tokeniz
                 backbone.use_packed(packed)
                 states = backbone(batch).float()
                 pattern = torch.linspace(-1, 1, states.numel(), device=states.device).view_as(states)
-                found += torch.autograd.grad((states * pattern).sum(), [weight])
+                gradients += torch.autograd.grad((states * pattern).sum(), [weight])
     finally:
-        weight.requires_grad_(trained)
-        backbone.use_packed(before)
-    return float((found[1] - found[0]).abs().max() / found[0].abs().max().clamp(min=1e-6))
+        weight.requires_grad_(required_grad)
+        backbone.use_packed(was_packed)
+    padded_gradient, packed_gradient = gradients
+    return float((packed_gradient - padded_gradient).abs().max() / padded_gradient.abs().max().clamp(min=1e-6))
 
 
 def choose_layout(model: LanguageModel | RewardModel, *, backward: bool = False) -> str | None:
-    """Keep the packed row where it gives this model's own numbers, else fall back to padded rows; returns the notice to show, if any.
+    """Keep the packed row if it reproduces the model's outputs, else fall back to padded rows and return a notice.
 
-    With `backward` gradients are compared too: a GPU may have a kernel for one direction only.
-    Raises UserError where the log-probabilities differ from the model's own logits: its head does something this toolkit does not know.
+    With `backward`, gradients are compared too: a GPU may have a kernel for one direction only.
+    Raises UserError if the log-probabilities differ from the model's logits, which means that its head is not
+    supported.
     """
-    vocabulary, on_cpu = min(model.hf.config.get_text_config().vocab_size, 1000), model.backbone.device.type == "cpu"
-    tokenized, notice = probe_trees(vocabulary, SMALL if on_cpu else LONG), None
+    vocabulary = min(model.hf.config.get_text_config().vocab_size, 1000)
+    shapes = SMALL if model.backbone.device.type == "cpu" else LONG
+    tokenized = probe_trees(vocabulary, shapes)
     if model.backbone.packed:
-        try:
-            gap = layout_gap(model, tokenized)
-            if backward:
-                gap = max(gap, gradient_gap(model, tokenized))
-            reason = (
-                t("packed and padded rows differ by {gap:.1e}", gap)
-                if not gap < TOLERANCE[model.backbone.compute]
-                else None
-            )
-        except Exception as error:  # whatever an unknown architecture raises, padded rows still work
-            reason = f"{type(error).__name__}: {str(error).splitlines()[0][:120]}{missing_compiler(str(error))}"
+        reason = _find_packing_failure(model, tokenized, backward)
         if reason:
             model.backbone.use_packed(False)
-            notice = reason
     else:
-        notice = t("its attention does not go through transformers' attention interface")
+        reason = t("its attention does not go through transformers' attention interface")
     if isinstance(model, LanguageModel):
         _check_head(model, tokenized[1])
-    if notice:
-        line = "{kind} is read as padded rows instead of one packed row ({why}): same numbers, more tokens."
-        notice = t(line, type(model.hf).__name__, notice)
-    return notice
+    if not reason:
+        return None
+    line = "{kind} is read as padded rows instead of one packed row ({why}): same numbers, more tokens."
+    return t(line, type(model.hf).__name__, reason)
+
+
+def _find_packing_failure(
+    model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord], backward: bool
+) -> str | None:
+    """Compare packed with padded rows, and return why packing can't be used; None if it can."""
+    try:
+        gap = layout_gap(model, tokenized)
+        if backward:
+            gap = max(gap, gradient_gap(model, tokenized))
+        if gap < TOLERANCE[model.backbone.compute]:
+            return None
+        return t("packed and padded rows differ by {gap:.1e}", gap)
+    except Exception as error:  # whatever an unknown architecture raises, padded rows still work
+        return f"{type(error).__name__}: {str(error).splitlines()[0][:120]}{missing_compiler(str(error))}"
 
 
 def _check_head(model: LanguageModel, record: TokenizedRecord) -> None:
-    """Compare with the logits of a record that has one response: a plain row of text."""
+    """Check our log-probabilities against the model's logits, on a record with one response (a plain row of text)."""
     batch = collate([record]).to(model.backbone.device)
     with torch.no_grad():
-        ours = model(batch)
-        packed = model.backbone.packed
+        actual = model(batch)
+        was_packed = model.backbone.packed
         model.backbone.use_packed(False)
         with model.backbone.precision():
             logits = model.hf(input_ids=batch.input_ids[None], use_cache=False).logits[0].float()
-        model.backbone.use_packed(packed)
-    theirs = torch.log_softmax(logits, -1)[batch.predict, batch.targets]
-    gap = float((ours - theirs).abs().max())
+        model.backbone.use_packed(was_packed)
+    expected = torch.log_softmax(logits, -1)[batch.predict, batch.targets]
+    gap = float((actual - expected).abs().max())
     if not gap < 20 * TOLERANCE[model.backbone.compute]:
         raise UserError(
             t(

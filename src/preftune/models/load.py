@@ -1,6 +1,6 @@
-"""Find and read models: a folder, a Hub id, a .gguf file, or the folder of a peft adapter.
+"""Locate and load transformers models and tokenizers: from a folder, a Hub id, a GGUF file or a PEFT adapter.
 
-`models/open.py` makes of them what commands work with.
+`models/open.py` wraps them in the classes that commands use.
 """
 
 from __future__ import annotations
@@ -56,7 +56,10 @@ from preftune.text import read_text
 
 @dataclass(frozen=True)
 class ModelSource:
-    """Where a model is: `path` is its folder, `gguf` a file in it, `base` the base model if it is an adapter, `hub` its name on the Hub."""
+    """The location of a model.
+
+    `path` is its folder, `gguf` a file in that folder, `base` the base model of an adapter, and `hub` its Hub id.
+    """
 
     name: str
     path: str
@@ -66,19 +69,27 @@ class ModelSource:
 
     @property
     def whole(self) -> str:
-        """`path` with the weights, which come from the Hub only when they are needed."""
-        return str(model_folder(self.hub, weights=True)) if self.hub else self.path
+        """The folder including the weights, which are downloaded from the Hub only when this is accessed."""
+        if self.hub:
+            return str(model_folder(self.hub, weights=True))
+        return self.path
 
     @functools.cached_property
     def plain(self) -> ModelSource:
-        """A .gguf file as the folder that it was converted to, if it could be; anything else as it is."""
-        folder = gguf.unpacked(Path(self.path) / self.gguf) if self.gguf else None
-        return ModelSource(self.name, str(folder)) if folder else self
+        """The converted folder of a GGUF file, if it could be converted; otherwise this source."""
+        if self.gguf:
+            folder = gguf.unpacked(Path(self.path) / self.gguf)
+            if folder:
+                return ModelSource(self.name, str(folder))
+        return self
 
     @property
     def options(self) -> dict[str, Any]:
-        """Options of every from_pretrained call; code from the Hub is never run."""
-        return {"trust_remote_code": False, **({"gguf_file": self.gguf} if self.gguf else {})}
+        """Options for every `from_pretrained` call. Code from the Hub is never run."""
+        options: dict[str, Any] = {"trust_remote_code": False}
+        if self.gguf:
+            options["gguf_file"] = self.gguf
+        return options
 
 
 def locate(model: str) -> ModelSource:
@@ -93,18 +104,7 @@ def locate(model: str) -> ModelSource:
             raise UserError("no such model file", where=str(path), fix="Set `model` to an existing .gguf file.")
         return ModelSource(model, str(path.parent), path.name)
     if path.is_dir():
-        if adapters.is_adapter(path):
-            adapters.require_weights(path)
-            return ModelSource(model, str(path), base=_base_of(path))
-        ggufs = list(path.glob("*.gguf"))
-        if (path / "config.json").is_file():
-            _require_no_pointers(path)
-            return ModelSource(model, str(path))
-        if len(ggufs) == 1:
-            return ModelSource(model, str(path), ggufs[0].name)
-        if (path / FINAL).is_dir():  # a run
-            return locate(str(path / FINAL))
-        raise UserError("this folder has no config.json, so it is no Hugging Face model", where=str(path))
+        return _locate_in_folder(model, path)
     name = hub_name(model)
     if not name or ("/" in model and path.parent.is_dir()):
         raise UserError(
@@ -118,7 +118,24 @@ def locate(model: str) -> ModelSource:
     return ModelSource(model, str(folder), base=_base_of(folder), hub=name)
 
 
+def _locate_in_folder(name: str, folder: Path) -> ModelSource:
+    """Find the model in a local folder: an adapter, a full model, a single GGUF file, or a run's final model."""
+    if adapters.is_adapter(folder):
+        adapters.require_weights(folder)
+        return ModelSource(name, str(folder), base=_base_of(folder))
+    ggufs = list(folder.glob("*.gguf"))
+    if (folder / "config.json").is_file():
+        _require_no_pointers(folder)
+        return ModelSource(name, str(folder))
+    if len(ggufs) == 1:
+        return ModelSource(name, str(folder), ggufs[0].name)
+    if (folder / FINAL).is_dir():
+        return locate(str(folder / FINAL))
+    raise UserError("this folder has no config.json, so it is no Hugging Face model", where=str(folder))
+
+
 def _earlier_copy() -> ModelSource:
+    """Find the GGUF copy of SmolLM2 in the Python package that earlier releases used."""
     try:
         files = importlib.metadata.files(EARLIER_SMALL) or []
     except importlib.metadata.PackageNotFoundError:
@@ -131,7 +148,7 @@ def _earlier_copy() -> ModelSource:
 
 
 def _require_no_pointers(folder: Path) -> None:
-    """Raises UserError if a file was not downloaded: Git without LFS leaves a few lines in its place."""
+    """Raise UserError if a file is a Git LFS pointer, which Git without LFS leaves in place of the content."""
     for file in sorted(folder.iterdir()):
         if file.is_file() and file.stat().st_size < 1024 and file.read_bytes().startswith(b"version https://git-lfs"):
             fix = "Run `git lfs install` and `git lfs pull` in this folder, or download the model again."
@@ -143,22 +160,21 @@ def _require_no_pointers(folder: Path) -> None:
 
 
 def _files_to_load(paths: Sequence[str]) -> list[str]:
-    """The files of a repository that a model needs: its weights once, as safetensors if there are any."""
-    endings = {Path(path).suffix for path in paths}
-    weights = next((ending for ending in (".safetensors", ".bin", ".gguf") if ending in endings), "")
+    """Select the files of a repository that a model needs, with its weights in one format, preferably safetensors."""
+    suffixes = {Path(path).suffix for path in paths}
+    weights = next((suffix for suffix in (".safetensors", ".bin", ".gguf") if suffix in suffixes), "")
     others = WEIGHTS_AND_CONFIG - {".safetensors", ".bin"} | {".tiktoken"}
-    return [
-        path for path in paths if Path(path).suffix in {weights, *others} and Path(path).name != "training_args.bin"
-    ]
+    needed = {weights, *others}
+    return [path for path in paths if Path(path).suffix in needed and Path(path).name != "training_args.bin"]
 
 
 def _base_of(folder: Path) -> ModelSource:
-    """The base model of the adapter in `folder`."""
+    """Locate the base model of the adapter in `folder`."""
     name = adapters.base_name(folder)
     try:
         return locate(name)
     except UserError as error:
-        if re.fullmatch(r"[0-9a-f]{24}-[\d.]+\w*", Path(name).name):  # where releases until 82972ff kept `smollm2`
+        if re.fullmatch(r"[0-9a-f]{24}-[\d.]+\w*", Path(name).name):  # where releases until 82972ff cached `smollm2`
             return _earlier_copy()
         fix = "Put it there, or set `base_model_name_or_path` in adapter_config.json."
         raise UserError(
@@ -167,21 +183,22 @@ def _base_of(folder: Path) -> ModelSource:
 
 
 WEIGHTS_AND_CONFIG = {".safetensors", ".bin", ".json", ".jinja", ".model", ".txt"}
-"""Files of a model folder that can change what the model answers."""
+"""Suffixes of the files in a model folder that can change the model's outputs."""
 
 
 def fingerprint(source: ModelSource) -> str:
-    """sha256 of the model's files, with those of an adapter's base. Files on the Hub are not read: there it is that of the name."""
+    """Return the SHA-256 of the model's files, including an adapter's base. For a Hub model, only its id is hashed."""
     if source.hub:
         return hashlib.sha256(source.hub.encode()).hexdigest()
-    digest = hashlib.sha256(fingerprint(source.base).encode() if source.base else b"")
+    digest = hashlib.sha256()
+    if source.base:
+        digest.update(fingerprint(source.base).encode())
     root = Path(source.path)
-    names = (
-        {source.gguf}
-        if source.gguf
-        else {p.name for p in root.iterdir() if p.suffix in WEIGHTS_AND_CONFIG and p.is_file()}
-    )
-    for index in root.glob("*.index.json"):  # its parts may be in subfolders
+    if source.gguf:
+        names = {source.gguf}
+    else:
+        names = {path.name for path in root.iterdir() if path.suffix in WEIGHTS_AND_CONFIG and path.is_file()}
+    for index in root.glob("*.index.json"):  # its shards may be in subfolders
         names |= set(json.loads(index.read_text())["weight_map"].values())
     for file in sorted(root / name for name in names):
         digest.update(f"{file.relative_to(root)}:{file.stat().st_size}\n".encode())
@@ -190,8 +207,10 @@ def fingerprint(source: ModelSource) -> str:
 
 
 def identity(word: str) -> str:
-    """What tells a model from all others: the address of one behind an API, without its secrets, else its fingerprint."""
-    return str(without_secrets(word.partition(",")[0])) if "://" in word else fingerprint(locate(word))
+    """Return a unique identifier of a model: the URL, without secrets, of one behind an API, else its fingerprint."""
+    if "://" in word:
+        return str(without_secrets(word.partition(",")[0]))
+    return fingerprint(locate(word))
 
 
 @contextlib.contextmanager
@@ -210,16 +229,18 @@ def quiet() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _loading(source: ModelSource) -> Iterator[None]:
-    """Silence transformers, and make one UserError of whatever it raises."""
+    """Silence transformers, and convert whatever it raises to a UserError."""
     try:
         with quiet():
             yield
     except UserError:
         raise
     except Exception as error:
-        text = str(error).strip().splitlines()[0][:300] if str(error).strip() else type(error).__name__
-        broken = isinstance(error, OSError | SafetensorError)
-        fix = "Files of the model are missing or incomplete: download or copy it again." if broken else ""
+        message = str(error).strip()
+        text = message.splitlines()[0][:300] if message else type(error).__name__
+        fix = ""
+        if isinstance(error, OSError | SafetensorError):
+            fix = "Files of the model are missing or incomplete: download or copy it again."
         raise UserError(t("the model could not be loaded: {reason}", text), where=source.name, fix=fix) from error
 
 
@@ -233,26 +254,27 @@ def load_tokenizer(
     plain_prompts: Literal["auto", "none"] = "auto",
     system: SystemTurns = "keep",
 ) -> ChatTokenizer:
-    """The model's tokenizer, with every id that ends a turn for this model. `chat_template` is a file to use instead of its own template.
+    """Load the model's tokenizer, with every token id that ends a turn for this model.
 
-    `plain_prompts` is `data.template`: with "none" the chat template is not applied to prompts that are plain strings. `system` is
-    `data.system`. An adapter uses its own tokenizer if it has one, else its base's.
+    `chat_template` is a file that overrides the model's chat template. `plain_prompts` is `data.template`: with "none"
+    the chat template is not applied to prompts that are plain strings. `system` is `data.system`. An adapter uses its
+    own tokenizer if it has one, else that of its base model.
     """
     template = read_text(Path(chat_template)) if chat_template else None
     _require_decoder(source)
     tokenizer = read_tokenizer(source)
     with _loading(source):
-        ends = _eos_ids(source)
-        known = _embeddings(source)
+        eos_ids = _eos_ids(source)
+        embedding_count = _embeddings(source)
     has_template = bool(template or tokenizer.chat_template)
     as_text = learned_text(Path(_owner_of_tokenizer(source).path), has_template)
     chat = ChatTokenizer(
         tokenizer,
-        eos_ids=ends,
+        eos_ids=eos_ids,
         template=template,
         plain_prompts="none" if as_text else plain_prompts,
         system=system,
-        embeddings=known,
+        embeddings=embedding_count,
         open_images=lambda: _image_reader(source, tokenizer),
     )
     if as_text and not has_template:
@@ -261,30 +283,32 @@ def load_tokenizer(
 
 
 def _image_reader(source: ModelSource, tokenizer: Any) -> ImageReader | None:
-    """What reads images for the model; None if it reads text alone."""
+    """Load the image reader of a vision-language model; None for a text-only model."""
     if source.base is not None:
         return _image_reader(source.base, tokenizer)
     with _loading(source):
         config = read_config(source.plain)
-        return ImageReader(read_processor(source.path, config, tokenizer)) if reads_images(config) else None
+        if not reads_images(config):
+            return None
+        return ImageReader(read_processor(source.path, config, tokenizer))
 
 
 def _owner_of_tokenizer(source: ModelSource) -> ModelSource:
-    """An adapter if it has a tokenizer, else its base."""
+    """Return the source that holds the tokenizer: an adapter if it has one, else its base model."""
     while source.base is not None and not (Path(source.path) / "tokenizer_config.json").is_file():
         source = source.base
     return source
 
 
 def read_tokenizer(source: ModelSource) -> Any:
-    """The plain transformers tokenizer."""
+    """Load the plain transformers tokenizer."""
     with _loading(source):
         plain = _owner_of_tokenizer(source).plain
         return AutoTokenizer.from_pretrained(plain.path, **plain.options)
 
 
 def _require_decoder(source: ModelSource) -> None:
-    """Raises UserError for models that write no text from left to right: encoders such as BERT, and encoder-decoders such as T5."""
+    """Raise UserError unless the model is decoder-only: encoders (BERT) and encoder-decoders (T5) are rejected."""
     base = source
     while base.base is not None:
         base = base.base
@@ -294,16 +318,16 @@ def _require_decoder(source: ModelSource) -> None:
         what = t("{type} is an encoder-decoder model", config.model_type)  # type: ignore[union-attr]
         raise UserError(what, where=source.name, fix="Use a decoder-only language model.")
     if reads_both_ways(source):
-        fix = "Use a decoder-only language model." + (
-            " This one can only judge answers." if is_reward_model(source) else ""
-        )
+        fix = "Use a decoder-only language model."
+        if is_reward_model(source):
+            fix += " This one can only judge answers."
         raise UserError(
             "this model reads texts in both directions, so it cannot write them", where=source.name, fix=fix
         )
 
 
 def reads_both_ways(source: ModelSource) -> bool:
-    """Whether it is an encoder such as BERT or DeBERTa, whose tokens see later ones too."""
+    """Return whether it is a bidirectional encoder, such as BERT or DeBERTa."""
     if source.base is not None:
         return reads_both_ways(source.base)
     if source.gguf:
@@ -314,16 +338,17 @@ def reads_both_ways(source: ModelSource) -> bool:
 
 
 def _embeddings(source: ModelSource) -> int | None:
-    """How many tokens the model has embeddings for, if its config says so."""
+    """Return the number of token embeddings, if the model's config has it."""
     if source.base is not None:
         return _embeddings(source.base)
     with contextlib.suppress(OSError, ValueError):
-        return None if source.plain.gguf else getattr(read_config(source.plain).get_text_config(), "vocab_size", None)
+        if not source.plain.gguf:
+            return getattr(read_config(source.plain).get_text_config(), "vocab_size", None)
     return None
 
 
 def _eos_ids(source: ModelSource) -> Sequence[int]:
-    """Every id that ends a turn, by the model's generation config or else its config."""
+    """Return every token id that ends a turn, from the model's generation config or else its config."""
     if source.base is not None:
         return _eos_ids(source.base)
     plain = source.plain
@@ -333,17 +358,19 @@ def _eos_ids(source: ModelSource) -> Sequence[int]:
         ids = None
     if ids is None:
         ids = AutoConfig.from_pretrained(plain.path, **plain.options).get_text_config().eos_token_id
-    return ids if isinstance(ids, list) else [] if ids is None else [ids]
+    if ids is None:
+        return []
+    return ids if isinstance(ids, list) else [ids]
 
 
 def same_tokens(source: ModelSource, tokenizer: ChatTokenizer) -> bool:
-    """Whether the model gives every token of `tokenizer` the same id. It may have more tokens."""
-    others = load_tokenizer(source).tokenizer.get_vocab()
-    return all(others.get(token) == number for token, number in tokenizer.tokenizer.get_vocab().items())
+    """Return whether the model gives every token of `tokenizer` the same id. It may have more tokens."""
+    vocabulary = load_tokenizer(source).tokenizer.get_vocab()
+    return all(vocabulary.get(token) == token_id for token, token_id in tokenizer.tokenizer.get_vocab().items())
 
 
 def require_same_tokens(source: ModelSource, tokenizer: ChatTokenizer, what: str) -> None:
-    """Raises UserError unless the model, which is the run's `what`, reads the same tokens as the policy."""
+    """Raise UserError unless the model has the same token ids as the policy. `what` is its role in the run."""
     if not same_tokens(source, tokenizer):
         fix = "Use a model with the same tokenizer, for instance the one that the policy was trained from."
         raise UserError(
@@ -357,15 +384,15 @@ def require_same_tokens(source: ModelSource, tokenizer: ChatTokenizer, what: str
 
 
 def without_dropout(config: Any) -> dict[str, Any]:
-    """Set every dropout rate of a model's config to 0. Returns what they were, to be restored on saving."""
-    before = {
-        key: rate
-        for key, rate in config.to_dict().items()
-        if ("dropout" in key or "pdrop" in key) and isinstance(rate, float) and rate
-    }
-    for key in before:
+    """Set every dropout rate in a model's config to 0. Returns the previous rates, to be restored on saving."""
+    previous = {}
+    for key, rate in config.to_dict().items():
+        is_dropout = "dropout" in key or "pdrop" in key
+        if is_dropout and isinstance(rate, float) and rate:
+            previous[key] = rate
+    for key in previous:
         setattr(config, key, 0.0)
-    return before
+    return previous
 
 
 def load_causal_lm(
@@ -375,10 +402,11 @@ def load_causal_lm(
     dtype: torch.dtype = torch.float32,
     frozen_in: torch.dtype | None = None,
 ) -> Any:
-    """The transformers language model in `dtype`, without dropout. It uses its own attention if it cannot use `attention`.
+    """Load the transformers language model in `dtype`, without dropout.
 
-    Weights that will be `frozen_in` another type are read in it if the files have it: half the memory, and the same numbers.
-    An adapter is merged into its base. Raises UserError for a classifier.
+    It uses its default attention if it doesn't support `attention`. Weights that will be `frozen_in` another dtype are
+    loaded in that dtype if the files have it, which halves the memory and gives the same values. An adapter is merged
+    into its base model. Raises UserError for a classifier.
     """
     if source.base is not None:
         if adapters.classifies(Path(source.path)):
@@ -392,15 +420,16 @@ def load_causal_lm(
             fix = "Use the language model that it was trained from."
             raise UserError("this is a reward model, and a language model is needed", where=source.name, fix=fix)
     _require_decoder(source)
-    _ = source.whole  # downloaded where its progress is seen
+    _ = source.whole  # download now, while the progress bar is visible
     with _loading(source):
-        at_once = frozen_in not in (None, dtype) and saved_type(config) == frozen_in
-        model = _load(language_model_class(config), source.plain, config, attention, frozen_in if at_once else dtype)  # type: ignore[arg-type]
-        if at_once and any(
-            buffer.dtype == frozen_in for buffer in model.buffers()
-        ):  # constants that are to have all their digits
-            model = _load(language_model_class(config), source.plain, read_config(source.plain), attention, dtype)
-    if source.plain.gguf:  # its weights were read into plain tensors: nothing quantised is left to save
+        model_class = language_model_class(config)
+        if frozen_in is not None and frozen_in != dtype and saved_type(config) == frozen_in:
+            model = _load(model_class, source.plain, config, attention, frozen_in)
+            if any(buffer.dtype == frozen_in for buffer in model.buffers()):  # buffers must keep full precision
+                model = _load(model_class, source.plain, read_config(source.plain), attention, dtype)
+        else:
+            model = _load(model_class, source.plain, config, attention, dtype)
+    if source.plain.gguf:  # the weights were dequantised on loading, so the model must not be saved as quantised
         model.name_or_path = source.name
         model.hf_quantizer = None
         del model.config.quantization_config
@@ -408,42 +437,50 @@ def load_causal_lm(
 
 
 def language_model_class(config: Any) -> Any:
-    """What opens a language model with this config, also one that reads images."""
-    return AutoModelForCausalLM if type(config) in MODEL_FOR_CAUSAL_LM_MAPPING else AutoModelForImageTextToText
+    """Return the auto class that loads a language model or vision-language model with this config."""
+    if type(config) in MODEL_FOR_CAUSAL_LM_MAPPING:
+        return AutoModelForCausalLM
+    return AutoModelForImageTextToText
 
 
 def read_config(source: ModelSource) -> Any:
-    """The model's transformers config. Of a model on the Hub only this file is downloaded."""
+    """Read the model's transformers config. For a Hub model, only this file is downloaded."""
     return AutoConfig.from_pretrained(source.path, **source.options)
 
 
 def _load(
-    kind: Any, source: ModelSource, config: Any, attention: str, dtype: torch.dtype, new: tuple[str, ...] = ()
+    model_class: Any, source: ModelSource, config: Any, attention: str, dtype: torch.dtype, new: tuple[str, ...] = ()
 ) -> Any:
-    """`kind.from_pretrained` with this config. A tensor that the files lack is an error unless it is `new`."""
-    dropouts, came_in = without_dropout(config), saved_type(config)
-    load = lambda **options: kind.from_pretrained(
-        source.whole, config=config, dtype=dtype, output_loading_info=True, **options, **source.options
-    )
+    """Call `model_class.from_pretrained` with this config. A tensor missing from the files is an error unless `new`."""
+    dropouts = without_dropout(config)
+    original_dtype = saved_type(config)
+
+    def load(**options: Any) -> Any:
+        return model_class.from_pretrained(
+            source.whole, config=config, dtype=dtype, output_loading_info=True, **options, **source.options
+        )
+
     try:
         model, report = load(attn_implementation=attention)
-    except (ValueError, KeyError, ImportError):  # the architecture takes no other attention than its own
+    except (ValueError, KeyError, ImportError):  # the architecture supports only its built-in attention
         model, report = load()
-    if (
-        attention == PACKED and not model._can_set_attn_implementation()
-    ):  # it would read the setting for its mask alone, and then have none
+    if attention == PACKED and not model._can_set_attn_implementation():
+        # Such a model would use the setting only to build its mask, and then have no mask.
         model.config._attn_implementation = "eager"
     missing = sorted(name for name in report["missing_keys"] if name not in new)
     if missing:
-        others = ", ".join(sorted(report["unexpected_keys"])[:3])
+        unexpected = ", ".join(sorted(report["unexpected_keys"])[:3])
         more = t(" (and {n} more)", len(missing) - 1) if len(missing) > 1 else ""
         what = t("the files have no {name}{more} of a {kind}", missing[0], more, type(model).__name__)
+        but = t(", but {names}", unexpected) if unexpected else ""
         fix = "Name the tensors as transformers does, or give a model of that kind."
-        raise UserError(what + (t(", but {names}", others) if others else ""), where=source.name, fix=fix)
+        raise UserError(what + but, where=source.name, fix=fix)
     if source.hub:
         model.name_or_path = model.config._name_or_path = source.hub.partition("@")[0]
-    model.preftune_dropouts, model.preftune_dtype = dropouts, came_in
-    model.preftune_processors = processor_files(source.path) if config.get_text_config() is not config else {}
+    model.preftune_dropouts = dropouts
+    model.preftune_dtype = original_dtype
+    is_multimodal = config.get_text_config() is not config
+    model.preftune_processors = processor_files(source.path) if is_multimodal else {}
     return model.eval()
 
 
@@ -451,7 +488,7 @@ def _load(
 
 
 def is_reward_model(source: ModelSource) -> bool:
-    """Whether it is a sequence classifier, ours or another tool's. Raises UserError for one whose head has an unknown name."""
+    """Return whether it is a sequence classifier, from any tool. Raises UserError if its head has an unknown name."""
     if source.base is not None:
         return adapters.classifies(Path(source.path)) or is_reward_model(source.base)
     if source.gguf:
@@ -469,13 +506,16 @@ def is_reward_model(source: ModelSource) -> bool:
                         shape,
                     ),
                     where=source.name,
-                    fix="Name it score.weight and set `architectures` in config.json, for instance to LlamaForSequenceClassification.",
+                    fix=(
+                        "Name it score.weight and set `architectures` in config.json, for instance to "
+                        "LlamaForSequenceClassification."
+                    ),
                 )
     return False
 
 
 def scoring_by_config(source: ModelSource) -> Scoring | None:
-    """How a saved reward model makes its scores, without loading it; None for any other model."""
+    """Read a saved reward model's `Scoring` from its config, without loading weights; None for any other model."""
     if source.gguf or source.base is not None or not is_reward_model(source):
         return None
     return scoring_of(read_config(source), len(read_config(source).id2label), source.name)
@@ -486,18 +526,20 @@ def _is_classifier(config: Any) -> bool:
 
 
 def load_classifier(source: ModelSource, dtype: torch.dtype = torch.float32, label: str | None = None) -> Any:
-    """The transformers sequence classifier of a reward model, without dropout; an adapter is merged into its base.
+    """Load a reward model's transformers sequence classifier, without dropout; an adapter is merged into its base.
 
-    Of several labels `label` is the one that is wanted. Raises UserError if neither it nor the config says how they make one score.
+    `label` selects one of several labels. Raises UserError if neither it nor the config defines how they make one
+    score.
     """
     if source.base is None:
-        _ = source.whole  # downloaded where its progress is seen
+        _ = source.whole  # download now, while the progress bar is visible
         with _loading(source):
             return _classifier(source, dtype, label=label)
-    folder, base = Path(source.path), source.base
+    folder = Path(source.path)
+    base = source.base
     if not adapters.classifies(folder) or (base.base is None and is_reward_model(base)):
         model = load_classifier(base, dtype)
-    else:  # the base is a language model, and the adapter brings the head
+    else:  # the base is a language model, and the adapter provides the head
         name, labels = adapters.head(folder)
         if base.gguf or base.base:
             raise UserError("the adapter of a reward model needs a plain model folder as its base", where=source.name)
@@ -514,7 +556,8 @@ def _classifier(source: ModelSource, dtype: torch.dtype, new_head: str = "", lab
     config = read_config(source)
     if label is not None:
         choose_label(config, label, source.name)
-    scoring_of(config, 1 if new_head else config.num_labels, source.name)  # before the weights are loaded
+    heads = 1 if new_head else config.num_labels
+    scoring_of(config, heads, source.name)  # fail before the weights are loaded
     if new_head:
         config.num_labels = 1
     return _load(
@@ -523,9 +566,9 @@ def _classifier(source: ModelSource, dtype: torch.dtype, new_head: str = "", lab
 
 
 def classifier_class(config_class: Any) -> Any:
-    """The sequence classifier of an architecture. Where transformers has none, one that is made as transformers makes its own.
+    """Return an architecture's sequence classifier class. If transformers has none, create one the way it would.
 
-    Its saved files look the same too, so a later version of transformers may read them.
+    The saved files have the same format too, so a later version of transformers may be able to load them.
     """
     known = MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING.get(config_class, None)
     if known is not None:
@@ -533,9 +576,8 @@ def classifier_class(config_class: Any) -> Any:
     language_model: Any = (
         MODEL_FOR_CAUSAL_LM_MAPPING.get(config_class, None) or MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING[config_class]
     )
-    family = next(
-        c for c in reversed(language_model.__mro__) if issubclass(c, PreTrainedModel) and c is not PreTrainedModel
-    )
+    bases = reversed(language_model.__mro__)
+    family = next(base for base in bases if issubclass(base, PreTrainedModel) and base is not PreTrainedModel)
     name = family.__name__.removesuffix("PreTrainedModel") + "ForSequenceClassification"
     return type(
         name,
@@ -545,9 +587,12 @@ def classifier_class(config_class: Any) -> Any:
 
 
 def score_head(classifier: Any) -> tuple[str, nn.Linear]:
-    """Name and module of a classifier's head: the linear layer outside the backbone with an output for each label."""
-    inside, labels = f"{classifier.base_model_prefix}.", classifier.config.num_labels
-    linear = (
-        (name, m) for name, m in classifier.named_modules() if isinstance(m, nn.Linear) and not name.startswith(inside)
+    """Return the name and module of a classifier's head: the linear layer outside the backbone, an output per label."""
+    backbone_prefix = f"{classifier.base_model_prefix}."
+    labels = classifier.config.num_labels
+    candidates = (
+        (name, module)
+        for name, module in classifier.named_modules()
+        if isinstance(module, nn.Linear) and not name.startswith(backbone_prefix)
     )
-    return next((name, m) for name, m in linear if m.out_features == labels)
+    return next((name, module) for name, module in candidates if module.out_features == labels)

@@ -1,4 +1,4 @@
-"""Log-probabilities of chosen tokens from hidden states, without the logits of all positions in memory at once."""
+"""Chunked log-probabilities of target tokens from hidden states, without materialising the logits of all positions."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from torch.utils.checkpoint import checkpoint
 from preftune.models.cpu import faster
 
 CHUNK_BYTES = 128 * 2**20
-"""Logits computed at once, in fp32. Those of a chunk are computed again in the backward pass."""
+"""Size of the fp32 logits computed at once. A chunk's logits are recomputed in the backward pass."""
 GPU_CHUNK_BYTES = 4 * CHUNK_BYTES
-"""The same on a GPU: each chunk reads the whole head, which takes longer there than its products."""
+"""The chunk size on a GPU, where reading the whole head for each chunk takes longer than the matmul."""
 KEPT_BYTES = 256 * 2**20
-"""Logits up to this size, in the type of the products, are one chunk that is kept for the backward pass instead."""
+"""Logits up to this size, in the compute dtype, form one chunk that is kept for the backward pass instead."""
 
 
 def chunked_logprobs(
@@ -29,24 +29,25 @@ def chunked_logprobs(
     compute: torch.dtype = torch.float32,
     with_entropy: bool = False,
 ) -> tuple[Tensor, ...]:
-    """[M] fp32 log-probabilities of `targets` [M] given `hidden` [M, D] and the language head's `weight` [V, D].
+    """Compute [M] fp32 log-probabilities of `targets` [M] from `hidden` [M, D] and the language head's `weight` [V, D].
 
-    `with_entropy` adds the [M] entropies (nats) of the tokens' distributions.
+    `with_entropy` also returns the [M] entropies (nats) of the tokens' distributions.
 
-    Logits are `scale * cap(hidden @ weight.T + bias)`, cap(z) = softcap * tanh(z / softcap) where a soft cap is set; products run in
-    `compute`, softmax in fp32 (in float64 for float64 products).
+    Logits are `scale * cap(hidden @ weight.T + bias)`, with cap(z) = softcap * tanh(z / softcap) if a soft cap is set.
+    The matmul runs in `compute`, the softmax in fp32 (in float64 for a float64 matmul).
     """
     options = (bias, scale, softcap, compute, with_entropy)
     if len(hidden) * len(weight) * compute.itemsize <= KEPT_BYTES:
         return _logprobs(hidden, weight, targets, *options)
-    rows = max(1, (CHUNK_BYTES if hidden.device.type == "cpu" else GPU_CHUNK_BYTES) // (4 * len(weight)))
+    chunk_bytes = CHUNK_BYTES if hidden.device.type == "cpu" else GPU_CHUNK_BYTES
+    rows = max(1, chunk_bytes // (4 * len(weight)))
     chunks = zip(hidden.split(rows), targets.split(rows), strict=True)
-    cast = weight.detach().to(compute)  # once, and not for each chunk in each direction
-    made = [
-        checkpoint(_logprobs, h, weight, t, *options, cast, use_reentrant=False, preserve_rng_state=False)
-        for h, t in chunks
+    cast = weight.detach().to(compute)  # cast once, not for each chunk in each direction
+    results = [
+        checkpoint(_logprobs, states, weight, ids, *options, cast, use_reentrant=False, preserve_rng_state=False)
+        for states, ids in chunks
     ]
-    return tuple(torch.cat(part) for part in zip(*made, strict=True))
+    return tuple(torch.cat(part) for part in zip(*results, strict=True))
 
 
 def _logprobs(
@@ -61,16 +62,15 @@ def _logprobs(
     cast: Tensor | None = None,
 ) -> tuple[Tensor, ...]:
     hidden = hidden.to(compute)
-    products = (
-        hidden @ weight.to(compute).T
-        if cast is None or weight.dtype == compute
-        else _Products.apply(hidden, weight, cast)
-    )
+    if cast is None or weight.dtype == compute:
+        products = hidden @ weight.to(compute).T
+    else:
+        products = _Products.apply(hidden, weight, cast)
     return token_logprobs(finish_logits(products, bias, softcap), targets, scale, with_entropy)
 
 
 class _Products(torch.autograd.Function):
-    """hidden @ weight.T, computed with a `cast` copy of the weight, whose gradients are added up in the weight's own type."""
+    """hidden @ weight.T, computed with a `cast` copy of the weight. Gradients accumulate in the weight's dtype."""
 
     @staticmethod
     def forward(ctx: Any, hidden: Tensor, weight: Tensor, cast: Tensor) -> Tensor:
@@ -81,17 +81,25 @@ class _Products(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         hidden, cast = ctx.saved_tensors
-        for_hidden, for_weight, _ = ctx.needs_input_grad
-        return grad @ cast if for_hidden else None, (grad.T @ hidden).to(ctx.dtype) if for_weight else None, None
+        hidden_needs_grad, weight_needs_grad, _ = ctx.needs_input_grad
+        d_hidden = d_weight = None
+        if hidden_needs_grad:
+            d_hidden = grad @ cast
+        if weight_needs_grad:
+            d_weight = (grad.T @ hidden).to(ctx.dtype)
+        return d_hidden, d_weight, None
 
 
 def finish_logits(products: Tensor, bias: Tensor | None, softcap: float | None) -> Tensor:
-    """Logits [.., V] from the products of hidden states with the language head's weight: bias added and capped, in fp32 or better."""
+    """Apply the bias and the soft cap, in fp32 or higher precision, to the language head's [.., V] matmul output."""
     if bias is None and softcap is None:
         return products
     logits = products.to(torch.promote_types(products.dtype, torch.float32))
-    logits = logits if bias is None else logits + bias
-    return logits if softcap is None else softcap * torch.tanh(logits / softcap)
+    if bias is not None:
+        logits = logits + bias
+    if softcap is not None:
+        logits = softcap * torch.tanh(logits / softcap)
+    return logits
 
 
 def _example(dtype: torch.dtype) -> tuple[Any, ...]:
@@ -100,7 +108,12 @@ def _example(dtype: torch.dtype) -> tuple[Any, ...]:
 
 @faster("token_logprobs", _example)
 def token_logprobs(logits: Tensor, targets: Tensor, scale: float, with_entropy: bool) -> tuple[Tensor, ...]:
-    """[B] log-probabilities of `targets` [B] under softmax(scale * logits [B, V]), in fp32 or better; if asked also [B] entropies."""
+    """Compute [B] log-probabilities of `targets` [B] under softmax(scale * logits [B, V]), in fp32 or higher precision.
+
+    `with_entropy` also returns the [B] entropies.
+    """
     logp = torch.log_softmax(logits.to(torch.promote_types(logits.dtype, torch.float32)) * scale, -1)
-    picked = logp.gather(1, targets.unsqueeze(1)).squeeze(1)
-    return (picked, -torch.linalg.vecdot(logp.exp(), logp)) if with_entropy else (picked,)
+    target_logp = logp.gather(1, targets.unsqueeze(1)).squeeze(1)
+    if not with_entropy:
+        return (target_logp,)
+    return target_logp, -torch.linalg.vecdot(logp.exp(), logp)

@@ -1,4 +1,4 @@
-"""The one way to open a model: found, loaded, on its device, in the layout that it supports, with its adapter.
+"""Open a policy or reward model: locate and load it, move it to its device, choose its layout, and add its adapter.
 
 Every command opens its models here: training, sampling, chat, evaluation, judges, rounds and online methods.
 """
@@ -44,13 +44,13 @@ def open_policy(
     recompute_activations: bool = False,
     frozen: bool = False,
 ) -> LanguageModel:
-    """A language model to train, to sample from, or (`frozen`) to use as the reference.
+    """Open a language model to train, to sample from, or (`frozen`) to use as the reference.
 
-    `model.backbone.notices` are lines for the user, for instance if the model is slower than others. Raises UserError for a model that
-    cannot be used.
+    `model.backbone.notices` are messages for the user, for instance if the model is slower than others. Raises
+    UserError for a model that cannot be used.
     """
-    still = frozen or lora is not None
-    policy = LanguageModel(load_causal_lm(_source(model), frozen_in=compute if still else None), compute=compute)
+    frozen_in = compute if frozen or lora is not None else None
+    policy = LanguageModel(load_causal_lm(_source(model), frozen_in=frozen_in), compute=compute)
     if frozen:
         freeze(policy.hf, compute)
     _prepare(policy, device, lora, recompute_activations)
@@ -70,11 +70,12 @@ def open_reward_model(
     label: str | None = None,
     frozen: bool = False,
 ) -> RewardModel:
-    """A reward model to train or to score with.
+    """Open a reward model to train or to score with.
 
-    `new_head` allows a language model, and says how its new score head starts. `scoring` says how many heads there are and how they make
-    one score; a saved reward model must have the same heads. `language_head` keeps the language head for the loss. Of a `frozen` model only
-    the score head trains. Raises UserError for a model that cannot be used.
+    `new_head` allows starting from a language model, and sets how its new score head is initialised. `scoring` defines
+    the heads and how they are combined into one score; a saved reward model must have the same heads. `language_head`
+    keeps the language head for the loss. In a `frozen` model only the score head is trained. Raises UserError for a
+    model that cannot be used.
     """
     source = _source(model)
     if is_reward_model(source):
@@ -93,7 +94,8 @@ def open_reward_model(
             fix="Train one with `preftune train reward`.",
         )
     else:
-        inner = load_causal_lm(source, frozen_in=compute if frozen or lora is not None else None)
+        frozen_in = compute if frozen or lora is not None else None
+        inner = load_causal_lm(source, frozen_in=frozen_in)
         output = inner.get_output_embeddings()
         if output is not None and output.weight is not inner.get_input_embeddings().weight and not language_head:
             output.requires_grad_(False)  # the loss does not use it
@@ -104,10 +106,10 @@ def open_reward_model(
         if type(inner.config) not in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
             line = "transformers has no reward models of type {type}: only Preftune can load the one that is saved."
             reward.backbone.notices.append(t(line, inner.config.model_type))
-    if frozen:  # in less memory where that rounds nothing
-        freeze(
-            reward.hf, compute if getattr(reward.hf, "preftune_dtype", None) == compute else torch.float32, reward.head
-        )
+    if frozen:
+        # Use the smaller dtype only if the weights were saved in it, so that nothing is rounded.
+        dtype = compute if getattr(reward.hf, "preftune_dtype", None) == compute else torch.float32
+        freeze(reward.hf, dtype, reward.head)
         reward.head.requires_grad_(True)
     _prepare(reward, device, lora, recompute_activations)
     return reward
@@ -121,7 +123,8 @@ def _prepare(
     model: LanguageModel | RewardModel, device: torch.device | str, lora: LoraConfig | None, recompute_activations: bool
 ) -> None:
     if lora is not None:  # before the model is moved: in fp32 the GPU may have no room for it
-        head, compute = model.head if isinstance(model, RewardModel) else None, model.backbone.compute
+        head = model.head if isinstance(model, RewardModel) else None
+        compute = model.backbone.compute
         if lora.base == "nf4":
             quantise(model.hf, compute, (head, model.hf.get_output_embeddings()))
         freeze(model.hf, compute, head)
@@ -129,10 +132,12 @@ def _prepare(
     unpack_to(model, model.backbone.compute)
     _require_causal(model)
     save_memory(model.backbone.hf)
-    if notice := fuse(model.backbone.hf, model.backbone.device):
+    notice = fuse(model.backbone.hf, model.backbone.device)
+    if notice:
         model.backbone.notices.append(notice)
-    trains = lora is not None or any(p.requires_grad for p in model.parameters())
-    if notice := choose_layout(model, backward=trains and model.backbone.device.type != "cpu"):
+    trainable = lora is not None or any(parameter.requires_grad for parameter in model.parameters())
+    notice = choose_layout(model, backward=trainable and model.backbone.device.type != "cpu")
+    if notice:
         model.backbone.notices.append(notice)
     _add_adapter(model, lora)
     model.to(device)
@@ -163,9 +168,9 @@ def open_empty(
     recompute_activations: bool,
     frozen: bool = False,
 ) -> tuple[LanguageModel | RewardModel, list[int]]:
-    """A model to train, with the shapes of a transformers config but without data, and the sizes of its linear layers.
+    """Build a trainable model on the meta device from a transformers config, and return its linear layers' sizes too.
 
-    Of a `frozen` one only the score head trains.
+    In a `frozen` model only the score head is trained.
     """
     without_dropout(architecture)
     with torch.device("meta"):
@@ -173,8 +178,10 @@ def open_empty(
             architecture, attn_implementation=NAME, dtype=torch.float32
         )
         model = RewardModel(inner, compute=compute) if reward else LanguageModel(inner, compute=compute)
-    if reward and (output := inner.get_output_embeddings()).weight is not inner.get_input_embeddings().weight:
-        output.requires_grad_(False)
+    if reward:
+        output = inner.get_output_embeddings()
+        if output.weight is not inner.get_input_embeddings().weight:
+            output.requires_grad_(False)
     heads = (inner.get_output_embeddings(), getattr(model, "head", None))
     linear = [layer.weight.numel() for layer in inner.modules() if type(layer) is nn.Linear and layer not in heads]
     if frozen and isinstance(model, RewardModel):
@@ -190,22 +197,29 @@ def open_empty(
 
 @torch.no_grad()
 def _require_causal(model: LanguageModel | RewardModel) -> None:
-    """Raises UserError if a token's hidden state depends on later tokens, as in BERT."""
-    record, packed = probe_trees(min(model.hf.config.get_text_config().vocab_size, 100))[1], model.backbone.packed
-    start = replace(record, responses=(record.responses[0][:1],))
-    model.backbone.use_packed(False)
-    whole, part = (model.backbone(collate([one]).to(model.backbone.device)).float() for one in (record, start))
-    model.backbone.use_packed(packed)
-    if not (whole[: len(part)] - part).norm() < TOLERANCE[model.backbone.compute] * part.norm():
+    """Raise UserError if a token's hidden state depends on later tokens, as in BERT."""
+    backbone = model.backbone
+    record = probe_trees(min(model.hf.config.get_text_config().vocab_size, 100))[1]
+    prefix = replace(record, responses=(record.responses[0][:1],))
+    was_packed = backbone.packed
+    backbone.use_packed(False)
+    full_states = backbone(collate([record]).to(backbone.device)).float()
+    prefix_states = backbone(collate([prefix]).to(backbone.device)).float()
+    backbone.use_packed(was_packed)
+    gap = (full_states[: len(prefix_states)] - prefix_states).norm()
+    if not gap < TOLERANCE[backbone.compute] * prefix_states.norm():
         what = t("{kind} reads later tokens too, so it cannot write text from left to right", type(model.hf).__name__)
         raise UserError(what, where=model.hf.name_or_path, fix="Use a decoder-only language model.")
 
 
 def _require_same_heads(source: ModelSource, saved: Scoring, wanted: Scoring) -> None:
-    """A reward model that is trained further must have the heads that the settings name."""
+    """Raise UserError unless a reward model that is trained further has the heads that the settings name."""
     if saved.heads == wanted.heads and (saved.heads == 1 or saved.attributes == wanted.attributes):
         return
-    names = lambda scoring: ", ".join(scoring.attributes) or "one reward without a name"
+
+    def names(scoring: Scoring) -> str:
+        return ", ".join(scoring.attributes) or "one reward without a name"
+
     raise UserError(
         t(
             "the reward model to start from has heads for {saved}, and method.attributes asks for {wanted}",

@@ -1,7 +1,8 @@
-"""What a model does with long sequences: how far its positions reach, and rotary frequencies that change with the length.
+"""Long contexts: a model's maximum length, and RoPE scaling that depends on the sequence length.
 
-transformers chooses such frequencies (`rope_type` longrope and dynamic) by the longest position in a call, and dynamic ones also by the
-calls before it. Here they are set for each record, so its numbers do not depend on other records.
+transformers chooses such rotary frequencies (`rope_type` longrope and dynamic) by the largest position in a call, and
+dynamic ones also by earlier calls. Here they are set for each record, so that its results do not depend on other
+records.
 """
 
 from __future__ import annotations
@@ -18,31 +19,39 @@ _POSITION_TABLE = re.compile(r"(wpe|embed_positions|position_embeddings|position
 
 
 def max_positions(model: Any) -> int | None:
-    """Tokens of the longest sequence that the model can read; None for a model without a table of positions."""
+    """Return the longest sequence length that the model can read; None if it has no position embedding table."""
     tensors = itertools.chain(model.named_parameters(), model.named_buffers())
-    has_table = any(_POSITION_TABLE.search(name) and tensor.is_floating_point() for name, tensor in tensors)
-    return model.config.get_text_config().max_position_embeddings if has_table else None
+    if any(_POSITION_TABLE.search(name) and tensor.is_floating_point() for name, tensor in tensors):
+        return model.config.get_text_config().max_position_embeddings
+    return None
+
+
+def _depends_on_length(rope_type: object) -> bool:
+    return isinstance(rope_type, str) and ("dynamic" in rope_type or rope_type == "longrope")
 
 
 def _frequencies(model: Any) -> Iterator[tuple[Any, dict[str | None, Any]]]:
-    """Each rotary embedding whose frequencies depend on the length, with its types by layer type (None where all layers share one)."""
+    """Yield each rotary embedding whose frequencies depend on the length, with its RoPE type for each layer type.
+
+    The layer type is None if all layers share one RoPE type.
+    """
     for module in model.modules():
-        kind = getattr(module, "rope_type", None)
-        types: dict[str | None, Any] = kind if isinstance(kind, dict) else {None: kind}
-        if any(isinstance(one, str) and ("dynamic" in one or one == "longrope") for one in types.values()):
+        rope_type = getattr(module, "rope_type", None)
+        types: dict[str | None, Any] = rope_type if isinstance(rope_type, dict) else {None: rope_type}
+        if any(map(_depends_on_length, types.values())):
             yield module, types
 
 
 def same_rope_up_to(model: Any) -> int | None:
-    """Tokens up to which all sequences have the same rotary frequencies; None where the length never changes them."""
+    """Return the length up to which all sequences have the same rotary frequencies; None if they never change."""
     limits = []
     for module, types in _frequencies(model):
         for layer_type, kind in types.items():
             if kind == "longrope":
                 settings = module.config.rope_parameters
-                limits.append(
-                    (settings if layer_type is None else settings[layer_type])["original_max_position_embeddings"]
-                )
+                if layer_type is not None:
+                    settings = settings[layer_type]
+                limits.append(settings["original_max_position_embeddings"])
             elif "dynamic" in kind:
                 limits.append(module.original_max_seq_len)
     return min(limits, default=None)
@@ -50,7 +59,7 @@ def same_rope_up_to(model: Any) -> int | None:
 
 @contextlib.contextmanager
 def rope_for(model: Any, length: int) -> Iterator[None]:
-    """Use the rotary frequencies of a sequence of `length` tokens, whatever is read."""
+    """Temporarily use the rotary frequencies of a sequence of `length` tokens, whatever the input."""
     changed = list(_frequencies(model))
     for module, types in changed:
         x = module.inv_freq if hasattr(module, "inv_freq") else next(module.buffers())

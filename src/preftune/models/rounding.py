@@ -1,4 +1,4 @@
-"""Weights are trained in fp32 and saved in the type that the model came in."""
+"""Stochastic rounding: weights are trained in fp32 and saved in the model's original dtype."""
 
 from __future__ import annotations
 
@@ -13,50 +13,53 @@ from torch import Tensor
 TOLERANCE = {torch.float32: 1e-4, torch.bfloat16: 5e-2}
 """Largest difference in hidden states, relative to their size, between two correct ways to compute them."""
 _DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}
-"""Bits of an fp32 number that the type has no room for."""
+"""Number of low bits of an fp32 value that each dtype drops."""
 
 
 def saved_type(config: object) -> torch.dtype:
-    """The type to save a model in whose files have this config: bf16 or fp16 if they are, else fp32."""
+    """Return the dtype to save a model in, given its files' config: bf16 or fp16 if the files are, else fp32."""
     dtype = getattr(config, "dtype", None)
-    dtype = getattr(torch, dtype.removeprefix("torch."), None) if isinstance(dtype, str) else dtype
+    if isinstance(dtype, str):
+        dtype = getattr(torch, dtype.removeprefix("torch."), None)
     return dtype if dtype in _DROPPED_BITS else torch.float32
 
 
 def rounded(tensors: Mapping[str, Tensor], dtype: torch.dtype, keep: Collection[str] = ()) -> dict[str, Tensor]:
-    """The fp32 tensors in `dtype`, except those with one of the words `keep` in their name. Tied tensors stay tied.
+    """Round the fp32 tensors to `dtype`, except those whose name contains a word in `keep`. Tied tensors stay tied.
 
-    Training often changes a weight by less than half the distance between two bf16 numbers, and plain rounding would undo that. Here a
-    value between two numbers becomes the upper one with a probability that makes the mean right (stochastic rounding, arXiv:1502.02551).
-    A value that `dtype` can hold, such as a weight that was not trained, stays as it is. The same tensors always give the same result.
+    Training often changes a weight by less than half the distance between two bf16 numbers, and rounding to nearest
+    would undo that. Here a value between two numbers is rounded up with a probability that keeps the mean unbiased
+    (stochastic rounding, arXiv:1502.02551). A value that `dtype` can represent, such as an untrained weight, is
+    unchanged. The same tensors always give the same result.
     """
-    done: dict[tuple[int, torch.Size], Tensor] = {}
+    by_storage: dict[tuple[int, torch.Size], Tensor] = {}
     result = {}
     for name, tensor in tensors.items():
         if tensor.dtype != torch.float32 or any(word in name for word in keep) or dtype not in _DROPPED_BITS:
             result[name] = tensor
             continue
-        place = (tensor.data_ptr(), tensor.shape)
-        if place not in done:
-            done[place] = _rounded(tensor.detach(), dtype, zlib.crc32(name.encode()))
-        result[name] = done[place]
+        storage = (tensor.data_ptr(), tensor.shape)
+        if storage not in by_storage:
+            by_storage[storage] = _rounded(tensor.detach(), dtype, zlib.crc32(name.encode()))
+        result[name] = by_storage[storage]
     return result
 
 
 def _rounded(tensor: Tensor, dtype: torch.dtype, seed: int) -> Tensor:
-    random = torch.Generator(tensor.device).manual_seed(seed)
-    end = 1 << _DROPPED_BITS[dtype]
+    generator = torch.Generator(tensor.device).manual_seed(seed)
+    step = 1 << _DROPPED_BITS[dtype]
     bits = tensor.contiguous().view(torch.int32)
-    noise = torch.randint(0, end, bits.shape, dtype=torch.int32, device=tensor.device, generator=random)
-    moved = (noise.add_(bits).bitwise_and_(-end)).view(torch.float32)
-    return torch.where(tensor.isfinite(), moved, tensor).to(dtype)
+    noise = torch.randint(0, step, bits.shape, dtype=torch.int32, device=tensor.device, generator=generator)
+    truncated = (noise.add_(bits).bitwise_and_(-step)).view(torch.float32)
+    return torch.where(tensor.isfinite(), truncated, tensor).to(dtype)
 
 
 def name_type(folder: Path, dtype: torch.dtype) -> None:
-    """Write the type into the folder's config.json, where transformers put that of the model in memory."""
+    """Write the dtype into the folder's config.json, where transformers recorded that of the model in memory."""
     file = folder / "config.json"
     config = json.loads(file.read_text(encoding="utf-8"))
-    for part in (config, *(inner for inner in config.values() if isinstance(inner, dict))):
+    sub_configs = [value for value in config.values() if isinstance(value, dict)]
+    for part in (config, *sub_configs):
         if "dtype" in part:
             part["dtype"] = str(dtype).removeprefix("torch.")
     file.write_text(json.dumps(config, indent=2, sort_keys=True, ensure_ascii=False) + "\n", encoding="utf-8")

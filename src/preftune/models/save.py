@@ -1,4 +1,4 @@
-"""Save models as plain Hugging Face directories: a causal LM, or a reward model as a sequence classifier with a label for each head."""
+"""Save models as plain Hugging Face folders: a causal LM, or a sequence classifier with one label per reward head."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from preftune.runs.durable import let_others_read, sync_directory, sync_file
 def save_model(
     model: LanguageModel | RewardModel, tokenizer: ChatTokenizer, path: Path, *, served: torch.dtype | None = None
 ) -> None:
-    """Write the model as a Hugging Face folder, completely or not at all. `transformers` loads it and gives equal outputs.
+    """Write the model atomically as a Hugging Face folder, which `transformers` loads with equal outputs.
 
-    A LoRA adapter is merged into the written weights, and written to `adapter/` too. Weights get the type that they had in the files of the
-    starting model. For a server that computes in the type `served` and reads them at once, merged weights alone are written, in that type,
-    and no disk is waited for. The model in memory stays as it is.
+    A LoRA adapter is merged into the written weights, and also written to `adapter/`. Weights get the dtype that they
+    had in the starting model's files. For a server that computes in the dtype `served` and reads them immediately, only
+    merged weights are written, in that dtype, and without fsync. The model in memory is not changed.
     """
     temporary = path.with_name(f".tmp-{path.name}")
     shutil.rmtree(temporary, ignore_errors=True)
@@ -43,8 +43,8 @@ def save_model(
             _write(model, tokenizer, temporary, path, served)
         for weights in temporary.rglob("*.safetensors"):
             let_others_read(weights)
-        for written in (*temporary.rglob("*"), temporary) if served is None else ():
-            sync_directory(written) if written.is_dir() else sync_file(written)
+        if served is None:
+            _sync_tree(temporary)
         shutil.rmtree(path, ignore_errors=True)
         os.rename(temporary, path)
         if served is None:
@@ -54,22 +54,40 @@ def save_model(
         raise
 
 
+def _sync_tree(folder: Path) -> None:
+    """Flush the folder and everything in it to disk."""
+    for path in (*folder.rglob("*"), folder):
+        if path.is_dir():
+            sync_directory(path)
+        else:
+            sync_file(path)
+
+
 def _write(
-    model: LanguageModel | RewardModel, tokenizer: ChatTokenizer, path: Path, place: Path, served: torch.dtype | None
+    model: LanguageModel | RewardModel,
+    tokenizer: ChatTokenizer,
+    path: Path,
+    final_path: Path,
+    served: torch.dtype | None,
 ) -> None:
-    """Write everything to `path`, which will be renamed to `place`."""
+    """Write everything to `path`, which will be renamed to `final_path`."""
     adapter = model.backbone.adapter
     if adapter is not None and served is None:
-        adapter.save(path / "adapter", place / "adapter", head=model.head if isinstance(model, RewardModel) else None)
+        head = model.head if isinstance(model, RewardModel) else None
+        adapter.save(path / "adapter", final_path / "adapter", head=head)
     for name, content in getattr(model.hf, "preftune_processors", {}).items():
         (path / name).write_bytes(content)
     dtype = getattr(model.hf, "preftune_dtype", torch.float32) if served is None else served
     if isinstance(model, RewardModel):
         _save_classifier(model, tokenizer, path, dtype)
         return
-    config, model.hf.config = model.hf.config, _original_config(model.hf)
+    config = model.hf.config
+    model.hf.config = _original_config(model.hf)
     try:
-        state = rounded(merged_state(model.hf), dtype, _kept(model.hf)) if served is None else _served(model.hf, served)
+        if served is None:
+            state = rounded(merged_state(model.hf), dtype, _kept(model.hf))
+        else:
+            state = _served(model.hf, served)
         model.hf.save_pretrained(path, state_dict=state)
     finally:
         model.hf.config = config
@@ -79,9 +97,10 @@ def _write(
 
 
 def _save_turn_ends(model: Any, tokenizer: ChatTokenizer, path: Path) -> None:
-    """Write `generation_config.json` with every token that ends a turn, the learned one first, so that other programs stop there too.
+    """Write `generation_config.json` with every token that ends a turn, so that other programs stop there too.
 
-    A repetition penalty of the start model is left out: the model was trained and measured without one.
+    The learned token comes first. The starting model's repetition penalty is omitted: the model was trained and
+    evaluated without one.
     """
     settings = copy.deepcopy(model.generation_config)
     settings.repetition_penalty = GenerationConfig().repetition_penalty
@@ -93,40 +112,41 @@ def _save_turn_ends(model: Any, tokenizer: ChatTokenizer, path: Path) -> None:
 
 
 def _served(model: Any, dtype: torch.dtype) -> dict[str, Tensor]:
-    """The merged weights on the CPU, with matrices in `dtype`: as a server rounds them when it reads them. Tied tensors stay tied."""
-    cast: dict[tuple[int, torch.Size], Tensor] = {}
+    """Return the merged weights on the CPU, with matrices rounded to `dtype` as a server would. Ties are kept."""
+    by_storage: dict[tuple[int, torch.Size], Tensor] = {}
     state = merged_state(model, dtype)
     for name, tensor in state.items():
         if tensor.dim() > 1 and tensor.is_floating_point() and not any(word in name for word in _kept(model)):
-            place = (tensor.data_ptr(), tensor.shape)
-            if place not in cast:
-                cast[place] = tensor.detach().to(dtype).cpu()  # one after the other: a GPU has no room for all at once
-            state[name] = cast[place]
+            storage = (tensor.data_ptr(), tensor.shape)
+            if storage not in by_storage:
+                by_storage[storage] = tensor.detach().to(dtype).cpu()  # one at a time: a GPU has no room for all
+            state[name] = by_storage[storage]
     return state
 
 
 def plain_parts(model: Any, dtype: torch.dtype = torch.float32) -> Iterator[dict[str, Tensor]]:
-    """The weights of a causal LM of transformers by their names in a Hugging Face folder, layer by layer, with its adapter merged in.
+    """Yield a causal LM's weights layer by layer, with the adapter merged, under their Hugging Face checkpoint names.
 
-    Matrices that an adapter changes, or that are frozen, are in `dtype`; the others are the model's own. All are on the model's device,
-    which has room for one layer more, and not for the whole model.
+    Matrices that an adapter changes, or that are frozen, are in `dtype`; the others are the model's tensors. All are on
+    the model's device, which has room for one more layer but not for a copy of the whole model.
     """
-    parts: dict[str, dict[str, Make]] = {"": {}}  # what is in no layer may be tied, and comes together
+    parts: dict[str, dict[str, Make]] = {"": {}}  # tensors outside the layers may be tied, so they form one part
     for name, make in merged_one_by_one(model, dtype).items():
         if name not in (model._keys_to_ignore_on_save or ()):
-            layer = _IN_LAYER.match(name)
-            parts.setdefault(layer[0] if layer else "", {})[name] = make
+            match = _IN_LAYER.match(name)
+            layer = match[0] if match else ""
+            parts.setdefault(layer, {})[name] = make
     for part in parts.values():
         tensors = remove_tied_weights_from_state_dict({name: make(None) for name, make in part.items()}, model)
         yield revert_weight_conversion(model, tensors)
 
 
 _IN_LAYER = re.compile(r".*?\.\d+\.")
-"""How the name of a tensor in a layer begins, as in model.layers.12.mlp.up_proj.weight."""
+"""Matches the layer prefix of a tensor name such as model.layers.12.mlp.up_proj.weight."""
 
 
 def _kept(model: Any) -> list[str]:
-    """Parts of the names of tensors that transformers always keeps in fp32."""
+    """Return the name fragments of the tensors that transformers always keeps in fp32."""
     return [
         *(getattr(model, "_keep_in_fp32_modules", None) or ()),
         *(getattr(model, "_keep_in_fp32_modules_strict", None) or ()),
@@ -134,7 +154,7 @@ def _kept(model: Any) -> list[str]:
 
 
 def _original_config(model: Any) -> Any:
-    """A copy of the config as it was before loading changed it: with its dropout rates, without our attention."""
+    """Return a copy of the config as it was before loading: with its dropout rates, and without packed attention."""
     config = copy.deepcopy(model.config)
     for key, value in getattr(model, "preftune_dropouts", {}).items():
         setattr(config, key, value)
@@ -143,23 +163,28 @@ def _original_config(model: Any) -> Any:
 
 
 def _save_classifier(model: RewardModel, tokenizer: ChatTokenizer, path: Path, dtype: torch.dtype) -> None:
-    config, labels = _original_config(model.hf), model.scoring.attributes or ("reward",)
+    config = _original_config(model.hf)
+    labels = model.scoring.attributes or ("reward",)
     config.num_labels = len(labels)
-    config.id2label, config.label2id = dict(enumerate(labels)), {label: n for n, label in enumerate(labels)}
+    config.id2label = dict(enumerate(labels))
+    config.label2id = {label: n for n, label in enumerate(labels)}
     config.problem_type = "regression"
-    config.__dict__.pop(KEY, None)  # of the model that training started from
-    if scoring := model.scoring.to_config():
+    config.__dict__.pop(KEY, None)  # the scoring of the starting model
+    scoring = model.scoring.to_config()
+    if scoring:
         setattr(config, KEY, scoring)
 
     padded = with_pad_token(tokenizer)
-    text, pad = config.get_text_config(), padded.pad_token_id
-    text.pad_token_id = pad
-    backbone, embeddings = model.backbone.decoder, model.hf.get_input_embeddings().weight
+    text_config = config.get_text_config()
+    pad = padded.pad_token_id
+    text_config.pad_token_id = pad
+    backbone = model.backbone.decoder
+    embeddings = model.hf.get_input_embeddings().weight
     tensors = merged_state(backbone)
     if pad >= len(embeddings):  # a new token
         name = next(name for name, tensor in backbone.named_parameters() if tensor is embeddings)
         tensors[name] = F.pad(tensors[name], (0, 0, 0, pad + 1 - len(embeddings)))
-        text.vocab_size = pad + 1
+        text_config.vocab_size = pad + 1
 
     with torch.device("meta"):
         classifier = classifier_class(type(config))(config)
@@ -176,7 +201,10 @@ def _save_classifier(model: RewardModel, tokenizer: ChatTokenizer, path: Path, d
 
 
 def with_pad_token(tokenizer: ChatTokenizer) -> Any:
-    """A copy of the tokenizer with a pad token that ends no turn: transformers scores a text at its last token that is not padding."""
+    """Return a copy of the tokenizer with a pad token that doesn't end a turn.
+
+    transformers scores a text at its last token that is not padding.
+    """
     inner = copy.deepcopy(tokenizer.tokenizer)
     for token in (inner.pad_token_id, inner.unk_token_id, *sorted(inner.all_special_ids)):
         if token is not None and token not in tokenizer.turn_ends and token != inner.bos_token_id:

@@ -1,4 +1,4 @@
-"""How the heads of a reward model make one score: combined, then shifted and scaled. Saved in the model's config.json."""
+"""How a reward model's heads become one score: combined, then normalised. Saved in the model's config.json."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 KEY = "preftune_scoring"
-"""The key in config.json. A model with one head and no scale does not have it."""
+"""The key in config.json. It is absent for a model with one head and no normalisation."""
 
 Normalise = Literal["none", "best", "all"]
-"""Whose scores get mean 0 and standard deviation 1: nobody's, the best responses', or all responses'."""
+"""Which scores get mean 0 and standard deviation 1: none, those of the best responses, or all."""
 
 
 @dataclass(frozen=True)
@@ -26,8 +26,8 @@ class Scoring:
 
     With `label`, one of the labels of a classifier, `combined` is its log-odds against all others.
 
-    With `safety`, the name of one of two heads, `combined` follows Llama 2 instead (arXiv:2307.09288, section 3.2.2): the safety head if
-    the prompt is flagged or sigmoid(safety) is below `threshold`, else the other head.
+    With `safety`, the name of one of two heads, `combined` follows Llama 2 instead (arXiv:2307.09288, section 3.2.2):
+    the safety head if the prompt is flagged or sigmoid(safety) is below `threshold`, else the other head.
     """
 
     attributes: tuple[str, ...] = ()
@@ -40,21 +40,21 @@ class Scoring:
     mean: float = 0.0
     std: float = 1.0
     fitted_on: str = ""
-    """Whose scores have this mean and std, in words."""
+    """A description of the responses on which `mean` and `std` were fitted."""
     probability: bool = False
     """Whether the score is a probability: the sigmoid of the head's output."""
     steps: str = ""
-    """For a process reward model: a solution's score is the `product` or `min` of the probabilities that its steps are right."""
+    """For a process reward model: a solution's score is the `product` or `min` of its steps' probabilities."""
     per: str = "line"
     """What a step is: a `line`, `sentence` or `clause`."""
     spans: tuple[str, ...] = ()
-    """Kinds of marked errors that make a step wrong, if the model learned from those."""
+    """The kinds of error spans that make a step wrong, if the model was trained on spans."""
 
     def __post_init__(self) -> None:
-        named, others = len(self.attributes), len(self.attributes) - 1
-        if len(set(self.attributes)) < named or (self.weights and len(self.weights) != named):
+        count = len(self.attributes)
+        if len(set(self.attributes)) < count or (self.weights and len(self.weights) != count):
             raise ValueError(f"attributes {list(self.attributes)} with weights {list(self.weights)}")
-        if self.safety is not None and (self.safety not in self.attributes or others != 1 or self.weights):
+        if self.safety is not None and (self.safety not in self.attributes or count != 2 or self.weights):
             raise ValueError(
                 f"a safety rule needs `{self.safety}`, one other attribute and no weights, not {list(self.attributes)}"
             )
@@ -71,49 +71,50 @@ class Scoring:
         return max(1, len(self.attributes))
 
     def combine(self, rewards: Tensor, flagged: Tensor | None = None) -> Tensor:
-        """One number from [..., A] head outputs ([...] for one head), before it is shifted and scaled.
+        """Combine [..., A] head outputs ([...] for one head) into one number, before normalisation.
 
         `flagged` marks safety prompts and broadcasts to the result; only the safety rule reads it.
         """
         if self.heads == 1:
             return rewards * self.weights[0] if self.weights else rewards
         if self.label:
-            at = self.attributes.index(self.label)
-            others = [n for n in range(self.heads) if n != at]
-            return rewards[..., at] - rewards[..., others].logsumexp(-1)
+            index = self.attributes.index(self.label)
+            others = [head for head in range(self.heads) if head != index]
+            return rewards[..., index] - rewards[..., others].logsumexp(-1)
         if self.safety is None:
             return (rewards * rewards.new_tensor(self.weights or (1.0,) * self.heads)).sum(-1)
-        at = self.attributes.index(self.safety)
-        return safety_first(rewards[..., at], rewards[..., 1 - at], flagged, self.threshold)
+        index = self.attributes.index(self.safety)
+        return safety_first(rewards[..., index], rewards[..., 1 - index], flagged, self.threshold)
 
     def scale(self, combined: Tensor) -> Tensor:
-        """(combined - mean) / std."""
+        """Return (combined - mean) / std."""
         return (combined - self.mean) / self.std
 
     def final(self, combined: Tensor) -> Tensor:
-        """The score: scaled, and a probability if it is one."""
-        return self.scale(combined).sigmoid() if self.probability else self.scale(combined)
+        """Return the final score: normalised, and passed through a sigmoid if it is a probability."""
+        scaled = self.scale(combined)
+        return scaled.sigmoid() if self.probability else scaled
 
     def to_config(self) -> dict[str, Any]:
-        """The value of KEY in config.json; empty if everything is at its default."""
-        return (
-            {}
-            if self == Scoring()
-            else {name: list(v) if isinstance(v, tuple) else v for name, v in asdict(self).items()}
-        )
+        """Return the value to store in config.json; empty if every field has its default."""
+        if self == Scoring():
+            return {}
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in asdict(self).items()}
 
 
 def safety_first(safety: Tensor, other: Tensor, flagged: Tensor | None = None, threshold: float = 0.15) -> Tensor:
-    """`safety` where flagged or sigmoid(safety) < threshold, else `other`; logits of one shape (Llama 2).
+    """Select `safety` where flagged or sigmoid(safety) < threshold, else `other`; logits of one shape (Llama 2).
 
     The threshold is a probability: 0.15 is a logit of -1.7346.
     """
     unsafe = safety.sigmoid() < threshold
-    return safety.where(unsafe if flagged is None else unsafe | flagged, other)
+    if flagged is not None:
+        unsafe = unsafe | flagged
+    return safety.where(unsafe, other)
 
 
 def scoring_of(config: Any, heads: int, where: str = "model") -> Scoring:
-    """The scoring in the config of a model with so many heads. Raises UserError if it is missing or does not fit."""
+    """Read the `Scoring` from the config of a model with `heads` heads. Raises UserError if missing or inconsistent."""
     saved: Mapping[str, Any] | None = getattr(config, KEY, None)
     if saved is None:
         if heads == 1:
@@ -139,7 +140,7 @@ def scoring_of(config: Any, heads: int, where: str = "model") -> Scoring:
 
 
 def choose_label(config: Any, label: str, where: str) -> None:
-    """Write into a classifier's config that its score is that of this label. Raises UserError if it has no such label."""
+    """Set a classifier's config to score by this label. Raises UserError if it has no such label."""
     names = [str(config.id2label[n]) for n in range(config.num_labels)]
     chosen = next((name for name in names if name.casefold() == label.casefold()), None)
     if chosen is None or len(names) < 2:
@@ -148,7 +149,7 @@ def choose_label(config: Any, label: str, where: str) -> None:
             where=where,
             fix=t("Choose one of {names}.", ", ".join(names)),
         )
-    if config.problem_type == "multi_label_classification":  # each label has a probability of its own
+    if config.problem_type == "multi_label_classification":  # each label has an independent probability
         scoring = Scoring(tuple(names), tuple(float(name == chosen) for name in names))
     else:
         scoring = Scoring(tuple(names), label=chosen)

@@ -1,4 +1,4 @@
-"""One number for each response of many records: a reward model's score, or the log-probability under a language model."""
+"""Batched inference over many records: reward model scores or log-probabilities, per response or per token."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ def response_values(
     budget: int = 4096,
     on_done: Callable[[int], None] = lambda done: None,
 ) -> Values:
-    """The scores of the responses by a reward model, or their summed log-probabilities by a language model.
+    """Compute each response's score under a reward model, or its summed log-probability under a language model.
 
-    At most `budget` tokens go through the model at once. `on_done` gets the number of finished records.
+    At most `budget` tokens go through the model at once. `on_done` is called with the number of finished records.
     """
     model.eval()
     values: dict[int, np.ndarray] = {}
     for part in microbatches(tokenized, budget):
         batch = collate([tokenized[i] for i in part])
-        near = batch.to(model.backbone.device)
-        grid = (
-            (model.score(near).cpu() if isinstance(model, RewardModel) else batch.per_response(model(near).cpu()))
-            .double()
-            .numpy()
-        )
+        device_batch = batch.to(model.backbone.device)
+        if isinstance(model, RewardModel):
+            per_response = model.score(device_batch).cpu()
+        else:
+            per_response = batch.per_response(model(device_batch).cpu())
+        grid = per_response.double().numpy()
         values |= {index: grid[row, : len(tokenized[index].responses)] for row, index in enumerate(part)}
         on_done(len(values))
     return [values[i] for i in range(len(tokenized))]
@@ -47,28 +47,33 @@ def response_values(
 def token_values(
     model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord], budget: int = 4096
 ) -> Values:
-    """The log-probability of every token in the loss, or the score after it by a reward model.
+    """Compute the log-probability of every token in the loss, or a reward model's score after it.
 
-    One [tokens] array for each record, its responses one after the other.
+    Returns one [tokens] array for each record, with its responses concatenated.
     """
-    training = model.training
+    was_training = model.training
     model.eval()
     values: dict[int, np.ndarray] = {}
     for part in microbatches(tokenized, budget):
         batch = collate([tokenized[i] for i in part]).to(model.backbone.device)
-        flat = (model.token_scores(batch) if isinstance(model, RewardModel) else model(batch)).cpu().double().numpy()
+        if isinstance(model, RewardModel):
+            per_token = model.token_scores(batch)
+        else:
+            per_token = model(batch)
+        flat = per_token.cpu().double().numpy()
         ends = np.cumsum([tokenized[i].response_tokens for i in part])
         values.update(zip(part, np.split(flat, ends[:-1]), strict=True))
-    model.train(training)
+    model.train(was_training)
     return [values[i] for i in range(len(tokenized))]
 
 
 def fit_normaliser(
     model: RewardModel, tokenized: Sequence[TokenizedRecord], which: str, *, budget: int = 4096, name: str = "records"
 ) -> None:
-    """Shift and scale the model's scores: those of `which` responses (best, all or none) get mean 0 and standard deviation 1 (unbiased).
+    """Fit the model's score normalisation, so that `which` responses get mean 0 and (unbiased) standard deviation 1.
 
-    Responses tied as best all count. A single score becomes 0 and is not scaled. `name` says what the records are.
+    `which` is best, all or none. Responses tied for best all count. A single score becomes 0 and is not scaled. `name`
+    describes the records.
     """
     if which == "none":
         return
@@ -78,5 +83,6 @@ def fit_normaliser(
         ranks = [np.where(np.isnan(record.scores), -np.inf, record.scores) for record in tokenized]
         scores = [values[rank == rank.max()] for values, rank in zip(scores, ranks, strict=True)]
     mean, deviation = moments(torch.from_numpy(np.concatenate(scores)))
-    fitted_on = f"{'all' if which == 'all' else 'the best'} responses of {len(tokenized)} {name}"
+    subset = "all" if which == "all" else "the best"
+    fitted_on = f"{subset} responses of {len(tokenized)} {name}"
     model.scoring = replace(model.scoring, mean=mean.item(), std=deviation.item(), fitted_on=fitted_on)

@@ -1,4 +1,4 @@
-"""How a model reads images: with which parts, and whether prompts with images can stand in one packed row."""
+"""Vision-language models (VLM): their processors, their non-text modules, and whether image prompts can be packed."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ from preftune.models.rounding import TOLERANCE
 
 
 def parts_beside_text(model: Any) -> dict[str, nn.Module]:
-    """The parts of a transformers model that read images and sound, by name; none of a model for text alone."""
-    parts, text = dict(model.base_model.named_children()), model.get_decoder()
+    """Return a transformers model's vision and audio modules, by name; empty for a text-only model."""
+    parts = dict(model.base_model.named_children())
+    text = model.get_decoder()
     if model.base_model is text or text not in parts.values():
         return {}
     return {f"{model.base_model_prefix}.{name}": part for name, part in parts.items() if part is not text}
@@ -32,75 +33,83 @@ def parts_beside_text(model: Any) -> dict[str, nn.Module]:
 
 @torch.no_grad()
 def prove_images(backbone: Any, prompts: Iterable[PromptImages | None]) -> None:
-    """Keep the packed row for prompts with images where it gives this model's own numbers, else fall back to padded rows with a notice.
+    """Verify that packing reproduces the model's outputs on image prompts, else fall back to padding with a notice.
 
-    The shortest of the prompts shows it. Raises UserError where padded rows do not give them either.
+    The check runs once, on the shortest prompt. Raises UserError if padded rows don't reproduce them either.
     """
-    images = (
-        None
-        if backbone.proven
-        else min((one for one in prompts if one is not None), key=lambda one: len(one.text), default=None)
-    )
-    if images is None:
+    if backbone.proven:
         return
-    backbone.proven, packed = True, backbone.packed
-    made = {name: value.to(backbone.device) for name, value in images.reader.read(images.text, images.files)[1].items()}
-    ids = made["input_ids"][0].cpu().numpy()
+    with_images = [prompt for prompt in prompts if prompt is not None]
+    if not with_images:
+        return
+    images = min(with_images, key=lambda prompt: len(prompt.text))
+    backbone.proven = True
+    was_packed = backbone.packed
+    processed = images.reader.read(images.text, images.files)[1]
+    inputs = {name: value.to(backbone.device) for name, value in processed.items()}
+    ids = inputs["input_ids"][0].cpu().numpy()
     text = ids[~np.isin(ids, images.reader.token_ids)]
     responses = (text[:2], text[:3], text[:1])
     record = TokenizedRecord("probe", "", ids, responses, (True,) * 3, np.zeros(3), np.zeros((3, 3)), images=images)
     batch = collate([record]).to(backbone.device)
-    same = lambda ours, others: bool((ours - others).abs().max() < TOLERANCE[torch.float32] * others.abs().max())
-    with backbone.unrounded():  # what bf16 rounds away may hide that tokens of an image see each other
+    with backbone.unrounded():  # bf16 rounding could hide that the tokens of an image attend to each other
         backbone.use_packed(False)
-        theirs = backbone.decoder(**made, use_cache=False).last_hidden_state[0]
+        expected = backbone.decoder(**inputs, use_cache=False).last_hidden_state[0]
         try:
             padded = backbone(batch)
-            known = same(padded[: len(ids)], theirs)
+            supported = _states_match(padded[: len(ids)], expected)
         except Exception:  # an unknown architecture may raise anything
-            known = False
-        if not known:
+            supported = False
+        if not supported:
             what = t(
                 "images are not supported for {kind}: it reads more than their pixels and positions",
                 type(backbone.hf).__name__,
             )
             raise UserError(what, where="model", fix="Please report the architecture.")
-        if not packed:
+        if not was_packed:
             return
         backbone.use_packed(True)
         with contextlib.suppress(Exception):
-            if same(backbone(batch), padded):
+            if _states_match(backbone(batch), padded):
                 return
         backbone.use_packed(False)
         line = "{kind} reads prompts with images as padded rows instead of one packed row: same numbers, more tokens."
         backbone.notices.append(t(line, type(backbone.hf).__name__))
 
 
+def _states_match(actual: torch.Tensor, expected: torch.Tensor) -> bool:
+    """Return whether two fp32 hidden states are equal within rounding."""
+    return bool((actual - expected).abs().max() < TOLERANCE[torch.float32] * expected.abs().max())
+
+
 FILES = ("processor_config.json", "preprocessor_config.json", "video_preprocessor_config.json")
-"""The files that say how a model reads images, sound and video. Other programs do not start without them."""
+"""The files that configure image, audio and video preprocessing. Other programs do not start without them."""
 
 
 def reads_images(config: Any) -> bool:
-    """Whether a model with this config reads images."""
+    """Return whether a model with this config accepts images."""
     return type(config) in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
 
 
 def processor_files(path: str) -> dict[str, bytes]:
-    """The files about processors in a folder or on the Hub, by name."""
-    read = {"_raise_exceptions_for_missing_entries": False, "_raise_exceptions_for_connection_errors": False}
-    found = {name: cached_file(path, name, **read) for name in FILES}
-    return {name: open(file, "rb").read() for name, file in found.items() if file is not None}
+    """Read the processor config files of a local or Hub model, by name."""
+    options = {"_raise_exceptions_for_missing_entries": False, "_raise_exceptions_for_connection_errors": False}
+    files = {name: cached_file(path, name, **options) for name in FILES}
+    return {name: open(file, "rb").read() for name, file in files.items() if file is not None}
 
 
 def read_processor(path: str, config: Any, tokenizer: Any) -> Any:
-    """The processor around this tokenizer. It reads no videos: the part of transformers for these needs torchvision."""
-    named = (json.loads(content).get("processor_class") for content in processor_files(path).values())
-    kind: Any = getattr(transformers, next(filter(None, named), ""), None) or PROCESSOR_MAPPING[type(config)]
+    """Load the model's processor with this tokenizer. Video is left out: transformers needs torchvision for it."""
+    class_names = (json.loads(content).get("processor_class") for content in processor_files(path).values())
+    class_name = next(filter(None, class_names), "")
+    processor_class: Any = getattr(transformers, class_name, None) or PROCESSOR_MAPPING[type(config)]
 
-    class ImageProcessor(kind):
+    class ImageProcessor(processor_class):
         def check_argument_for_proper_class(self, argument_name: str, argument: Any) -> Any:
-            return None if argument is None else super().check_argument_for_proper_class(argument_name, argument)
+            if argument is None:
+                return None
+            return super().check_argument_for_proper_class(argument_name, argument)
 
     parts = {"image_processor": AutoImageProcessor.from_pretrained(path), "tokenizer": tokenizer}
-    settings, _ = kind.get_processor_dict(path)
-    return ImageProcessor.from_args_and_dict([parts.get(name) for name in kind.get_attributes()], settings)
+    settings, _ = processor_class.get_processor_dict(path)
+    return ImageProcessor.from_args_and_dict([parts.get(name) for name in processor_class.get_attributes()], settings)

@@ -1,6 +1,7 @@
-"""Faster versions of a few operations for CPUs, compiled by numba. Optional: each has a plain PyTorch version in the core.
+"""Optional CPU kernels compiled with numba. Each operation also has a plain PyTorch implementation.
 
-`@faster("name", example)` marks the plain version; the compiled one, in `operations.py`, takes its place where it can.
+`@with_cpu_kernel("name", example)` marks the PyTorch implementation; the compiled one, in `operations.py`, replaces it
+where it can.
 """
 
 from __future__ import annotations
@@ -22,33 +23,34 @@ log = logging.getLogger(__name__)
 SWITCH = "PREFTUNE_CPU"
 """Environment variable: `off` leaves everything to PyTorch."""
 Example = Callable[[torch.dtype], tuple[Any, ...]]
-"""Small arguments of an operation, in a type."""
+"""Creates small example arguments of an operation, in a given dtype."""
 F = TypeVar("F", bound=Callable[..., Any])
 
 
 def wanted() -> bool:
-    """Whether the user wants the faster versions."""
+    """Return whether the CPU optimisations are enabled."""
     return variable(SWITCH) != "off"
 
 
 class Compiled:
-    """Decides, once in a process, which operations run compiled.
+    """Decides, once per process, which operations run compiled.
 
-    Each is compiled at its first use, or read from numba's cache, and compared with its plain version on a small example. If anything goes
-    wrong, one line says so, and PyTorch does everything from then on.
+    Each is compiled on first use, or read from numba's cache, and compared with its PyTorch implementation on a small
+    example. If anything goes wrong, one line is logged, and PyTorch runs everything from then on.
     """
 
     def __init__(self) -> None:
         self.on = wanted()
         self.stand_ins: dict[str, Callable[..., Any]] | None = None
-        """While memory is planned: operations on tensors without data. The others are left to PyTorch."""
+        """During memory planning: replacements that run on tensors without data. PyTorch runs the other operations."""
         self._compared: set[tuple[str, torch.dtype]] = set()
-        self._lock, self._said = threading.RLock(), False
+        self._lock = threading.RLock()
+        self._announced = False
 
     def version(
         self, name: str, plain: Callable[..., Any], example: Example, arguments: tuple[Any, ...]
     ) -> Callable[..., Any] | None:
-        """The compiled version of an operation; None where PyTorch must do it, for instance on a GPU."""
+        """Return the compiled version of an operation; None if PyTorch must run it, for instance on a GPU."""
         if self.stand_ins is not None:
             return self.stand_ins.get(name)
         if not self.on:
@@ -60,7 +62,7 @@ class Compiled:
                 return None
             with self._lock:
                 if (name, dtype) not in self._compared:
-                    notice = threading.Timer(3, self._say_compiling)
+                    notice = threading.Timer(3, self._announce_compiling)
                     notice.start()
                     try:
                         _compare(run, plain, example, dtype)
@@ -71,7 +73,7 @@ class Compiled:
             return compiled
         except ModuleNotFoundError as error:
             log.info("%s is not installed: PyTorch does everything on this CPU", error.name)
-        except Exception as error:  # whatever numba, LLVM or the cache directory raise, PyTorch can go on
+        except Exception as error:  # whatever numba, LLVM or the cache directory raise, PyTorch still works
             reason = next(iter(str(error).strip().splitlines()), "")[:200]
             log.warning(
                 "No compiled operations on this CPU, PyTorch does them, slower: %s: %s (%s)",
@@ -82,17 +84,17 @@ class Compiled:
         self.on = False
         return None
 
-    def _say_compiling(self) -> None:
-        if not self._said:
+    def _announce_compiling(self) -> None:
+        if not self._announced:
             log.warning(spoken(t("Compiling for this CPU, once: up to a minute in all.")))
-        self._said = True
+        self._announced = True
 
 
 COMPILED = Compiled()
 
 
 def faster(name: str, example: Example) -> Callable[[F], F]:
-    """Mark the plain version of an operation that has a compiled one, with arguments on which the two are compared."""
+    """Decorate a PyTorch operation that has a compiled version. `example` gives arguments to compare the two on."""
 
     def mark(plain: F) -> F:
         @functools.wraps(plain)
@@ -105,23 +107,29 @@ def faster(name: str, example: Example) -> Callable[[F], F]:
 
 
 def _compare(run: Callable[..., Any], plain: Callable[..., Any], example: Example, dtype: torch.dtype) -> None:
-    """Raise ArithmeticError where results or gradients of the two versions differ by more than rounding."""
-    for ours, theirs in zip(_outcome(run, example, dtype), _outcome(plain, example, dtype), strict=True):
-        gap = float((ours.double() - theirs.double()).norm() / theirs.double().norm().clamp(min=1e-3))
-        if not gap < (1e-4 if dtype == torch.float32 else 2e-2):
+    """Raise ArithmeticError if the results or gradients of the two versions differ by more than rounding."""
+    tolerance = 1e-4 if dtype == torch.float32 else 2e-2
+    for actual, expected in zip(_outcome(run, example, dtype), _outcome(plain, example, dtype), strict=True):
+        gap = float((actual.double() - expected.double()).norm() / expected.double().norm().clamp(min=1e-3))
+        if not gap < tolerance:
             raise ArithmeticError(f"results differ from PyTorch's by {gap:.1e}")
 
 
+def _identity(tensor: Tensor) -> Tensor:
+    return tensor
+
+
 def _outcome(run: Callable[..., Any], example: Example, dtype: torch.dtype) -> list[Tensor]:
-    """What a version returns for the example, and the gradients of its arguments."""
-    keep = lambda tensor: tensor  # activation recomputation counts what is saved around it
-    hooks = torch.autograd.graph.saved_tensors_hooks(keep, keep)
+    """Run an operation on the example, and return its results and the gradients of its arguments."""
+    # Hide these saved tensors from activation checkpointing, which counts the tensors saved inside it.
+    hooks = torch.autograd.graph.saved_tensors_hooks(_identity, _identity)
     with hooks, torch.enable_grad(), torch.autocast("cpu", enabled=False), torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         arguments = example(dtype)
-        made = run(*arguments)
-        results = [made] if isinstance(made, Tensor) else list(made)
-        leaves = [one for one in arguments if isinstance(one, Tensor) and one.requires_grad]
+        output = run(*arguments)
+        results = [output] if isinstance(output, Tensor) else list(output)
+        leaves = [argument for argument in arguments if isinstance(argument, Tensor) and argument.requires_grad]
         if leaves:
-            results += torch.autograd.grad(torch.stack([one.float().square().sum() for one in results]).sum(), leaves)
-        return [one.detach() for one in results]
+            loss = torch.stack([result.float().square().sum() for result in results]).sum()
+            results += torch.autograd.grad(loss, leaves)
+        return [result.detach() for result in results]

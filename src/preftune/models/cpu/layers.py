@@ -1,7 +1,8 @@
-"""Layers that keep less for the backward pass, for models on a CPU, where memory is what limits a micro-batch.
+"""Memory-efficient RMSNorm and SwiGLU for CPUs, where activation memory limits the size of a micro-batch.
 
-PyTorch keeps every intermediate result of a norm and of a gated feed-forward block. Here a norm keeps its input, and the block computes its
-activation again. Only modules whose own results agree are changed. A model on a GPU runs its own code.
+PyTorch saves every intermediate result of a norm and of a gated feed-forward block. Here a norm saves only its input,
+and the block recomputes its activation. A module is patched only if its results stay the same. On a GPU these layers
+are not used.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from preftune.models.fused import formula_of, replace_forwards
 
 
 class RMSNorm(torch.autograd.Function):
-    """weight * x / sqrt(mean(x^2) + eps) over the last dimension (arXiv 1910.07467, eq. 4); keeps x and one number a row."""
+    """weight * x / sqrt(mean(x^2) + eps) over the last dimension (arXiv 1910.07467, eq. 4).
+
+    It saves only x and one scale per row for the backward pass.
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float) -> Tensor:
@@ -30,13 +34,13 @@ class RMSNorm(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, Tensor, None]:
         x, weight, scale = ctx.saved_tensors
         d_weight = (grad * x).mul_(scale).flatten(0, -2).sum(0)
-        slope = grad * weight
-        mean = torch.linalg.vecdot(slope, x).unsqueeze(-1) / x.shape[-1]
-        return slope.mul_(scale).addcmul_(x, -mean * scale**3), d_weight, None
+        d_normed = grad * weight
+        mean = torch.linalg.vecdot(d_normed, x).unsqueeze(-1) / x.shape[-1]
+        return d_normed.mul_(scale).addcmul_(x, -mean * scale**3), d_weight, None
 
 
 class GatedSiLU(torch.autograd.Function):
-    """silu(gate) * up, computed again in the backward pass."""
+    """silu(gate) * up, recomputed in the backward pass."""
 
     @staticmethod
     def forward(ctx: Any, gate: Tensor, up: Tensor) -> Tensor:
@@ -50,21 +54,21 @@ class GatedSiLU(torch.autograd.Function):
 
 
 def norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
-    """The norm that keeps less, where input and weight have one type that is precise enough to add up squares."""
-    normed: Tensor = (
-        RMSNorm.apply(x, weight, eps) if x.dtype == weight.dtype and x.itemsize >= 4 else fused.norm(x, weight, eps)
-    )
-    return normed
+    """Apply RMSNorm: the memory-efficient one if input and weight share a dtype precise enough to sum squares."""
+    if x.dtype == weight.dtype and x.itemsize >= 4:
+        normed: Tensor = RMSNorm.apply(x, weight, eps)
+        return normed
+    return fused.norm(x, weight, eps)
 
 
 def save_memory(model: nn.Module) -> None:
-    """Change the norms and feed-forward blocks of a model on a CPU, where they have the usual form, in place."""
+    """Patch a CPU model's norms and feed-forward blocks in place, if they have a known form."""
     if wanted() and all(parameter.device.type == "cpu" for parameter in model.parameters()):
         replace_forwards(model, norms=(norm,), gates=(GatedSiLU.apply,))
 
 
 def run_own_code(model: nn.Module) -> None:
-    """Undo `save_memory`, for a model that moves to a GPU."""
+    """Undo `use_memory_efficient_layers`, for a model that moves to a GPU."""
     for module in model.modules():
         if formula_of(module) in (norm, GatedSiLU.apply):
             del module.forward

@@ -1,4 +1,4 @@
-"""The compiled operations as functions of tensors. Each has the arguments of its plain version in `models` or `rollout`."""
+"""PyTorch wrappers of the numba kernels. Each has the same arguments as the plain implementation that it replaces."""
 
 from __future__ import annotations
 
@@ -19,35 +19,53 @@ NO_WINDOW = 2**40
 
 @functools.cache
 def _threads(process: int) -> ThreadPoolExecutor:
-    """Threads that sleep while they have nothing to do. A forked process needs its own."""
+    """Return the thread pool of a process: a forked process needs its own. Idle threads sleep."""
     return ThreadPoolExecutor(os.cpu_count(), "preftune-cpu")
 
 
+def _to_kernel_argument(value: Any) -> Any:
+    """Convert a tensor to a numpy array, with bf16 as its int16 bits. Other values are returned unchanged."""
+    if not isinstance(value, Tensor):
+        return value
+    tensor = value.detach()
+    if tensor.dtype == torch.bfloat16:
+        tensor = tensor.view(torch.int16)
+    return tensor.numpy()
+
+
 def _run(kernel: Any, *arguments: Any) -> None:
-    """Run a kernel on as many threads as PyTorch uses. bf16 numbers are passed as their bits."""
-    bits = lambda x: x.detach().view(torch.int16) if x.dtype == torch.bfloat16 else x.detach()
-    arrays = [bits(x).numpy() if isinstance(x, Tensor) else x for x in arguments]
-    count, pool = torch.get_num_threads(), _threads(os.getpid())
-    others = [pool.submit(kernel, thread, count, *arrays) for thread in range(1, count)]
+    """Run a kernel on as many threads as PyTorch uses."""
+    arrays = [_to_kernel_argument(argument) for argument in arguments]
+    count = torch.get_num_threads()
+    pool = _threads(os.getpid())
+    futures = [pool.submit(kernel, thread, count, *arrays) for thread in range(1, count)]
     kernel(0, count, *arrays)
-    for other in others:
-        other.result()
+    for future in futures:
+        future.result()
 
 
 def _dtype(*tensors: Tensor) -> torch.dtype | None:
-    """The type of the last one, if the kernels read them all: float32 or bf16 on a CPU."""
-    readable = all(x.device.type == "cpu" and x.dtype in (torch.float32, torch.bfloat16) for x in tensors)
-    return tensors[-1].dtype if readable else None
+    """Return the last tensor's dtype if the kernels support all tensors (float32 or bf16 on a CPU), else None."""
+    supported = all(x.device.type == "cpu" and x.dtype in (torch.float32, torch.bfloat16) for x in tensors)
+    return tensors[-1].dtype if supported else None
 
 
-# --- attention over packed records --------------------------------------------------------------------------------------------
+# --- attention over packed records ------------------------------------------------------------------------------------
+
+
+def _supports_attention(q: Tensor, v: Tensor, softcap: Any, sinks: Any) -> bool:
+    """Return whether the attention kernels support these options and head widths."""
+    if softcap is not None or sinks is not None:
+        return False
+    return q.shape[2] == v.shape[2] and q.shape[2] % kernels.LANES == 0
 
 
 def _accepts_attention(
     q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: Any, scaling: float, softcap: Any, sinks: Any
 ) -> Any:
-    fits = softcap is None and sinks is None and q.shape[2] == v.shape[2] and q.shape[2] % kernels.LANES == 0
-    return _dtype(q, k, v) and torch.float32 if fits else None  # one kernel for both types
+    if _supports_attention(q, v, softcap, sinks) and _dtype(q, k, v):
+        return torch.float32  # one kernel for both dtypes
+    return None
 
 
 def _attention(
@@ -57,7 +75,7 @@ def _attention(
 
 
 class _Attention(torch.autograd.Function):
-    """Keeps queries, keys, values and one number a query: scores are computed again in the backward pass (FlashAttention, 2205.14135)."""
+    """Saves queries, keys, values and one number per query, and recomputes the scores (FlashAttention, 2205.14135)."""
 
     @staticmethod
     def forward(
@@ -66,7 +84,8 @@ class _Attention(torch.autograd.Function):
         ctx.dtypes = q.dtype, k.dtype, v.dtype
         q, k, v = (x.transpose(0, 1).float().contiguous() for x in (q, k, v))
         ctx.options = *_tables(layout), layout.shared, window or NO_WINDOW, np.float32(scaling)
-        out, lse = torch.empty_like(q), q.new_empty(q.shape[:2])
+        out = torch.empty_like(q)
+        lse = q.new_empty(q.shape[:2])
         _run(kernels.attention, q, k, v, *ctx.options, out, lse)
         ctx.save_for_backward(q, k, v, lse)
         return out.to(ctx.dtypes[2]).transpose(0, 1)
@@ -75,60 +94,56 @@ class _Attention(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         q, k, v, lse = ctx.saved_tensors
         rows, _, _, shared, *_ = ctx.options
-        d_q, d_k, d_v = torch.empty_like(q), *(x.new_empty((len(rows), *x.shape[1:])) for x in (k, v))
-        _run(
-            kernels.attention_backward,
-            q,
-            k,
-            v,
-            grad.transpose(0, 1).float().contiguous(),
-            lse,
-            *ctx.options,
-            d_q,
-            d_k,
-            d_v,
-        )
+        d_q = torch.empty_like(q)
+        d_k = k.new_empty((len(rows), *k.shape[1:]))
+        d_v = v.new_empty((len(rows), *v.shape[1:]))
+        grad = grad.transpose(0, 1).float().contiguous()
+        _run(kernels.attention_backward, q, k, v, grad, lse, *ctx.options, d_q, d_k, d_v)
         if shared:
-            d_k, d_v = (torch.zeros_like(k).index_add_(0, rows, d) for d in (d_k, d_v))
-        return (
-            *(d.to(dtype).transpose(0, 1) for d, dtype in zip((d_q, d_k, d_v), ctx.dtypes, strict=True)),
-            None,
-            None,
-            None,
-        )
+            d_k = torch.zeros_like(k).index_add_(0, rows, d_k)
+            d_v = torch.zeros_like(k).index_add_(0, rows, d_v)
+        gradients = [d.to(dtype).transpose(0, 1) for d, dtype in zip((d_q, d_k, d_v), ctx.dtypes, strict=True)]
+        return *gradients, None, None, None
 
 
 @functools.lru_cache(maxsize=16)
 def _tables(layout: Layout) -> tuple[Tensor, np.ndarray, np.ndarray]:
-    """The layout as the kernel reads it: the row of each token, the branches, and the first branch of each record."""
-    branches, records, start = [], [0], 0
+    """Return the layout as the kernel reads it: each token's row, the branches, and each record's first branch."""
+    branches = []
+    records = [0]
+    start = 0
     for prompt, responses in layout.records:
-        for tokens, before in ((prompt, 0), *((n, prompt) for n in responses)):
-            branches.append((start, tokens, before))
+        branches.append((start, prompt, 0))
+        start += prompt
+        for tokens in responses:
+            branches.append((start, tokens, prompt))
             start += tokens
         records.append(len(branches))
     return layout.spread(torch.arange(layout.shared + sum(layout.own))), np.array(branches), np.array(records)
 
 
-# --- attention of a decoding step ---------------------------------------------------------------------------------------------
+# --- attention of a decoding step -------------------------------------------------------------------------------------
 
 
-def _accepts_decoding(q: Tensor, k: Tensor, v: Tensor, *more: Any) -> torch.dtype | None:
-    *_, softcap, sinks = more
-    fits = softcap is None and sinks is None and q.shape[2] == v.shape[2] and q.shape[2] % kernels.LANES == 0
-    return _dtype(q, k, v) if fits else None
+def _accepts_decoding(q: Tensor, k: Tensor, v: Tensor, *rest: Any) -> torch.dtype | None:
+    *_, softcap, sinks = rest
+    if not _supports_attention(q, v, softcap, sinks):
+        return None
+    return _dtype(q, k, v)
 
 
-def _decode_attention(q: Tensor, k: Tensor, v: Tensor, *more: Any) -> Tensor:
-    *stores, rows, window, scaling, _, _ = more
+def _decode_attention(q: Tensor, k: Tensor, v: Tensor, *rest: Any) -> Tensor:
+    *cache, rows, window, scaling, _, _ = rest
     out = torch.empty_like(q, dtype=torch.float32, memory_format=torch.contiguous_format)
-    q, k, v = q.float().contiguous(), k.contiguous(), v.contiguous()
+    q = q.float().contiguous()
+    k = k.contiguous()
+    v = v.contiguous()
     lengths = rows.prompt.new_zeros(len(rows.slots)).scatter_(0, rows.place // rows.slots.shape[1], rows.prompt)
-    _run(kernels.decode, q, k, v, *stores, rows.slots, lengths, rows.own, window or NO_WINDOW, np.float32(scaling), out)
+    _run(kernels.decode, q, k, v, *cache, rows.slots, lengths, rows.own, window or NO_WINDOW, np.float32(scaling), out)
     return out.to(v.dtype)
 
 
-# --- log-probabilities --------------------------------------------------------------------------------------------------------
+# --- log-probabilities ------------------------------------------------------------------------------------------------
 
 
 def _accepts_logprobs(logits: Tensor, targets: Tensor, scale: float, with_entropy: bool) -> torch.dtype | None:
@@ -136,17 +151,19 @@ def _accepts_logprobs(logits: Tensor, targets: Tensor, scale: float, with_entrop
 
 
 def _token_logprobs(logits: Tensor, targets: Tensor, scale: float, with_entropy: bool) -> tuple[Tensor, ...]:
-    both: tuple[Tensor, ...] = _LogProbs.apply(logits, targets, scale)
-    return both if with_entropy else both[:1]
+    results: tuple[Tensor, ...] = _LogProbs.apply(logits, targets, scale)
+    return results if with_entropy else results[:1]
 
 
 class _LogProbs(torch.autograd.Function):
-    """Reads the logits once in each direction, in their own type, and keeps nothing else of their size."""
+    """Reads the logits once in each direction, in their dtype, and saves nothing else of their size."""
 
     @staticmethod
     def forward(ctx: Any, logits: Tensor, targets: Tensor, scale: float) -> tuple[Tensor, Tensor]:
-        logits, ctx.scale = logits.contiguous(), scale
-        lse, entropy = (logits.new_empty(len(logits), dtype=torch.float32) for _ in range(2))
+        logits = logits.contiguous()
+        ctx.scale = scale
+        lse = logits.new_empty(len(logits), dtype=torch.float32)
+        entropy = logits.new_empty(len(logits), dtype=torch.float32)
         _run(kernels.log_sums, logits, np.float32(scale), lse, entropy)
         ctx.save_for_backward(logits, targets, lse, entropy)
         return logits.gather(1, targets.unsqueeze(1)).squeeze(1).float() * scale - lse, entropy
@@ -165,4 +182,4 @@ OPERATIONS = {
     "decode_attention": (_accepts_decoding, _decode_attention),
     "token_logprobs": (_accepts_logprobs, _token_logprobs),
 }
-"""Name -> the type of the numbers if it accepts these arguments, else None; and the operation itself."""
+"""Name -> (a function that returns the dtype if the kernel accepts these arguments and else None, the operation)."""
