@@ -142,7 +142,7 @@ def at_steps(record: TokenizedRecord) -> TokenizedRecord | str:
 
 
 def _check_spans(examples: Sequence[Example], options: ProcessOptions) -> None:
-    kinds = set()
+    kinds: set[str] = set()
     for example in examples:
         for response in example.responses:
             kinds.update(span.attribute for span in response.spans)
