@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from preftune.data.packing.batch import Batch
     from preftune.losses.metrics import Metrics
 
-SFTWeight = Annotated[float, Field(ge=0.0, description="weight of an added SFT loss on the best response (mean over its tokens)")]
+SFTWeight = Annotated[
+    float, Field(ge=0.0, description="weight of an added SFT loss on the best response (mean over its tokens)")
+]
 
 
 class ReferenceOptions(PairOptions):
@@ -39,7 +41,10 @@ class DPOOptions(ReferenceOptions):
         "reverse_kl", description="divergence from the reference (f-DPO, arXiv 2309.16240); reverse_kl is plain DPO"
     )
     alpha: float | None = Field(
-        None, gt=0.0, lt=1.0, description="for `f_divergence: alpha`: near 0 it is reverse_kl, near 1 forward_kl; null is 0.5"
+        None,
+        gt=0.0,
+        lt=1.0,
+        description="for `f_divergence: alpha`: near 0 it is reverse_kl, near 1 forward_kl; null is 0.5",
     )
 
     @model_validator(mode="after")
@@ -52,7 +57,7 @@ class DPOOptions(ReferenceOptions):
 
 
 class NoisyDPOOptions(DPOOptions):
-    """DPO for labels of which some are wrong."""
+    """DPO for noisy labels."""
 
     epsilon: float = Field(0.1, gt=0.0, lt=0.5, description="share of the preferences that are wrong")
 
@@ -68,7 +73,9 @@ class DPOPOptions(EachOptions):
     """DPO-Positive."""
 
     beta: Beta = 0.1
-    penalty: float = Field(50.0, ge=0.0, description="how much it costs if the preferred response becomes less likely; lambda in the paper")
+    penalty: float = Field(
+        50.0, ge=0.0, description="how much it costs if the preferred response becomes less likely; lambda in the paper"
+    )
 
 
 class NCAOptions(EachOptions):
@@ -80,19 +87,27 @@ class NCAOptions(EachOptions):
 class SPPOOptions(EachOptions):
     """Self-play preference optimisation."""
 
-    beta: float = Field(0.1, gt=0.0, description="strength of the KL penalty: both log-ratios are trained towards 1 / (2 beta) from 0")
+    beta: float = Field(
+        0.1, gt=0.0, description="strength of the KL penalty: both log-ratios are trained towards 1 / (2 beta) from 0"
+    )
 
 
 class IPOOptions(ReferenceOptions):
     """Identity preference optimisation."""
 
-    beta: float = Field(0.1, gt=0.0, description="strength of the KL penalty: the difference of log-ratios is trained towards 1 / (2 beta)")
+    beta: float = Field(
+        0.1,
+        gt=0.0,
+        description="strength of the KL penalty: the difference of log-ratios is trained towards 1 / (2 beta)",
+    )
 
 
 class LengthNormalisedOptions(ReferenceOptions):
     """Length-normalised DPO."""
 
-    beta: float = Field(5.0, gt=0.0, description=f"{KL_PENALTY}. It multiplies means over tokens, so it is larger than in plain DPO")
+    beta: float = Field(
+        5.0, gt=0.0, description=f"{KL_PENALTY}. It multiplies means over tokens, so it is larger than in plain DPO"
+    )
 
 
 class RSOOptions(ReferenceOptions):
@@ -115,7 +130,9 @@ class WithoutReference(PairOptions):
 class SLiCOptions(WithoutReference):
     """Sequence likelihood calibration."""
 
-    beta: float = Field(1.0, gt=0.0, description="the better response should have a log-probability that is higher by 1 / beta")
+    beta: float = Field(
+        1.0, gt=0.0, description="the better response should have a log-probability that is higher by 1 / beta"
+    )
     sft_weight: SFTWeight = 0.5
 
 
@@ -130,7 +147,9 @@ class SimPOOptions(WithoutReference):
     """Simple preference optimisation."""
 
     beta: float = Field(2.0, gt=0.0, description="factor of the difference of mean log-probabilities")
-    gamma_ratio: float = Field(0.5, ge=0.0, description="margin between the mean log-probabilities: gamma / beta in the paper")
+    gamma_ratio: float = Field(
+        0.5, ge=0.0, description="margin between the mean log-probabilities: gamma / beta in the paper"
+    )
     sft_weight: SFTWeight = 0.0
 
 
@@ -139,23 +158,25 @@ class ORPOOptions(WithoutReference):
 
     beta: ClassVar[float] = 1.0
     sft_weight: ClassVar[float] = 1.0
-    weight: float = Field(0.1, gt=0.0, description="weight of the odds ratio loss next to the SFT loss on the best response")
+    weight: float = Field(
+        0.1, gt=0.0, description="weight of the odds ratio loss next to the SFT loss on the best response"
+    )
 
 
 # ---------------------------------------------------------------- what is compared of a pair
 
 Compared: TypeAlias = "Callable[[Outputs, Batch, Any], Tensor]"
-"""From what the models computed, the batch and the settings to a number for each response, [G, N]."""
+"""Model outputs, batch and settings -> the [G, N] values of the responses that a pair loss compares."""
 
 
 def _logp(out: Outputs, batch: Batch, options: Any) -> Tensor:
-    """log π(y|x)"""
+    """Return log π(y|x)."""
     assert out.token_logprobs is not None
     return batch.per_response(out.token_logprobs)
 
 
 def _log_ratio(out: Outputs, batch: Batch, options: ReferenceOptions) -> Tensor:
-    """log π(y|x)/π_ref(y|x)"""
+    """Return log π(y|x)/π_ref(y|x)."""
     if options.reference_free:
         return _logp(out, batch, options)
     assert out.reference_logprobs is not None
@@ -163,13 +184,17 @@ def _log_ratio(out: Outputs, batch: Batch, options: ReferenceOptions) -> Tensor:
 
 
 def _divergence(out: Outputs, batch: Batch, options: DPOOptions) -> Tensor:
-    """log π(y|x)/π_ref(y|x), or what another divergence than the reverse KL has in its place."""
+    """Return log π(y|x)/π_ref(y|x), or its f-DPO replacement for a divergence other than the reverse KL."""
     return losses.dpo.divergence(_log_ratio(out, batch, options), options.f_divergence, options.alpha or 0.5)
 
 
 def _mean(values: Compared) -> Compared:
-    """The same divided by the response's length in tokens."""
-    return lambda out, batch, options: values(out, batch, options) / batch.length.clamp(min=1)
+    """Wrap `values` to divide by the response's length in tokens."""
+
+    def length_normalised(out: Outputs, batch: Batch, options: Any) -> Tensor:
+        return values(out, batch, options) / batch.length.clamp(min=1)
+
+    return length_normalised
 
 
 def _log_odds(out: Outputs, batch: Batch, options: Any) -> Tensor:
@@ -195,30 +220,37 @@ def _ipo(chosen: Tensor, rejected: Tensor, options: IPOOptions) -> Tensor:
 
 
 def _loss(compared: Compared, formula: Formula, out: Outputs, batch: Batch, options: Any) -> tuple[Tensor, Metrics]:
-    """The mean of `formula(chosen, rejected, options)` over each prompt's pairs, plus the best response's SFT loss.
+    """Compute the mean of `formula(chosen, rejected, options)` over each prompt's pairs, plus the optional SFT loss.
 
-    `chosen` and `rejected` are what is `compared` of the two responses. In the metrics a response's reward is `beta` times that.
+    `chosen` and `rejected` are the `compared` values of the two responses; the SFT loss is on the best response. In the
+    metrics, a response's reward is `beta` times its compared value.
     """
-    values, logp, pairwise = compared(out, batch, options), _logp(out, batch, options), losses.pairwise
+    pairwise = losses.pairwise
+    values = compared(out, batch, options)
+    logp = _logp(out, batch, options)
     pair_losses = formula(values.unsqueeze(2), values.unsqueeze(1), options)  # [G, N, N]: response i chosen, j rejected
     loss = (pairwise.mean_over_pairs(pair_losses, batch.preference) * batch.prompt_weight).sum()
-    metrics = pairwise.pair_metrics(options.beta * values, batch.preference) | pairwise.logp_metrics(logp, batch.preference)
+    metrics = pairwise.pair_metrics(options.beta * values, batch.preference)
+    metrics |= pairwise.logp_metrics(logp, batch.preference)
     if not options.sft_weight:
         return loss, metrics
-    nll, more = losses.single.best_response_likelihood(logp / batch.length.clamp(min=1), batch.best, batch.prompt_weight)
-    return loss + options.sft_weight * nll, metrics | more
+    mean_logp = logp / batch.length.clamp(min=1)
+    nll, sft_metrics = losses.single.best_response_likelihood(mean_logp, batch.best, batch.prompt_weight)
+    return loss + options.sft_weight * nll, metrics | sft_metrics
 
 
 def _first_loss(formula: Formula, records: Any, options: Any) -> float | None:
-    """All log-ratios are 0 while the policy is the reference."""
+    """Return the loss while the policy equals the reference and all log-ratios are 0; None if it is not known."""
     import torch
 
-    equal = torch.zeros((), dtype=torch.float64)
-    return None if options.reference_free or options.sft_weight else formula(equal, equal, options).item()
+    if options.reference_free or options.sft_weight:
+        return None
+    zero = torch.zeros((), dtype=torch.float64)
+    return formula(zero, zero, options).item()
 
 
-def _method(compared: Compared, formula: Formula, **about: Any) -> Method:
-    """A method with this loss of a pair."""
+def _method(compared: Compared, formula: Formula, **fields: Any) -> Method:
+    """Create a method with this pair loss."""
     shared: dict[str, Any] = {
         "needs": "two or more responses with ranks, scores or comparisons",
         "reference": lambda options: not options.reference_free,
@@ -227,13 +259,13 @@ def _method(compared: Compared, formula: Formula, **about: Any) -> Method:
     loss = RecordLoss(
         function=partial(_loss, compared, formula),
         formula=formula,
-        with_formula=lambda own: partial(_loss, compared, own),
+        with_formula=lambda custom: partial(_loss, compared, custom),
         select_responses=keep_preferred,
         reduction=by_prompt,
         first_loss=partial(_first_loss, formula),
         best_metric=("accuracy", "max"),
     )
-    return Method(loss=loss, **{**shared, **about})
+    return Method(loss=loss, **{**shared, **fields})
 
 
 ROWS = (
@@ -244,7 +276,10 @@ ROWS = (
         title="Direct preference optimisation",
         paper="2305.18290",
         summary="train the policy directly on pairs, relative to a frozen reference model; no reward model",
-        when="The usual first choice for pairs. Start from a model fine-tuned on the chosen responses, and watch `logp_chosen`.",
+        when=(
+            "The usual first choice for pairs. Start from a model fine-tuned on the chosen responses, and watch "
+            "`logp_chosen`."
+        ),
         options=DPOOptions,
         aliases=("sigmoid", "rpo", "f_dpo", "fdpo"),
     ),
@@ -266,7 +301,10 @@ ROWS = (
         title="Identity preference optimisation, mean log-ratios",
         paper="2310.12036",
         summary="train the margin of a pair towards a fixed target instead of increasing it without end",
-        when="Use it when DPO overfits: with few pairs, or annotators who always agree. It uses means over tokens, whatever the length.",
+        when=(
+            "Use it when DPO overfits: with few pairs, or annotators who always agree. It uses means over tokens, "
+            "whatever the length."
+        ),
         options=IPOOptions,
     ),
     _method(
@@ -276,7 +314,9 @@ ROWS = (
         title="Identity preference optimisation, summed log-ratios",
         paper="2310.12036",
         summary="IPO with sums over tokens, as in the paper's formula",
-        when="Use it to reproduce the paper. Short and long responses have the same target, so `ipo` is usually better.",
+        when=(
+            "Use it to reproduce the paper. Short and long responses have the same target, so `ipo` is usually better."
+        ),
         options=IPOOptions,
         aliases=("ipo_paper",),
     ),
@@ -287,7 +327,10 @@ ROWS = (
         title="DPO-Positive",
         paper="2402.13228",
         summary="DPO that does not make the preferred response less likely",
-        when="Use it when `logp_chosen` falls during DPO: with pairs that differ in a few words, such as corrected solutions.",
+        when=(
+            "Use it when `logp_chosen` falls during DPO: with pairs that differ in a few words, such as corrected "
+            "solutions."
+        ),
         options=DPOPOptions,
         aliases=("dpo_positive", "smaug"),
     ),
@@ -309,7 +352,10 @@ ROWS = (
         title="Self-play preference optimisation, hard labels",
         paper="2405.00675",
         summary="train the preferred response towards a fixed gain, and the other one towards the same loss",
-        when="Use it on pairs of the model's own responses, in rounds: `rso` makes and judges them. It is TRL's `sppo_hard`.",
+        when=(
+            "Use it on pairs of the model's own responses, in rounds: `rso` makes and judges them. It is TRL's "
+            "`sppo_hard`."
+        ),
         options=SPPOOptions,
         aliases=("sppo_hard", "self_play"),
     ),
@@ -331,7 +377,10 @@ ROWS = (
         title="Robust DPO",
         paper="2403.00409",
         summary="DPO corrected for randomly flipped labels: on average its loss is that of the correct labels",
-        when="Use it when labels are flipped at random at a known rate. The loss has no lower limit: watch held-out accuracy.",
+        when=(
+            "Use it when labels are flipped at random at a known rate. The loss has no lower limit: watch held-out "
+            "accuracy."
+        ),
         options=NoisyDPOOptions,
         aliases=("robust", "rdpo", "robust_dpo"),
     ),
@@ -342,7 +391,10 @@ ROWS = (
         title="Length-normalised DPO, TRL's sigmoid_norm",
         paper="2411.15124",
         summary="DPO with means over tokens instead of sums",
-        when="Use it when DPO makes responses longer. The end-of-turn token has less weight, so check that responses still end.",
+        when=(
+            "Use it when DPO makes responses longer. The end-of-turn token has less weight, so check that responses "
+            "still end."
+        ),
         options=LengthNormalisedOptions,
         defaults={"lr": 5e-7},
         aliases=("sigmoid_norm", "sigmoid_len", "ln_dpo", "dpo_norm"),
@@ -376,7 +428,10 @@ ROWS = (
         title="Sequence likelihood calibration",
         paper="2305.10425",
         summary="hinge loss on the log-probabilities of a pair, plus SFT on the best response; no reference model",
-        when="Use it when there is no memory for a reference model. Lengths are not normalised, so it favours short responses.",
+        when=(
+            "Use it when there is no memory for a reference model. Lengths are not normalised, so it favours short "
+            "responses."
+        ),
         options=SLiCOptions,
         aliases=("hinge_noref", "slic_hf"),
     ),
@@ -387,12 +442,17 @@ ROWS = (
         title="Contrastive preference optimisation",
         paper="2401.08417",
         summary="DPO without a reference model, plus SFT on the best response",
-        when="Use it when there is no memory for a reference model and the chosen responses are good enough to copy, as in translation.",
+        when=(
+            "Use it when there is no memory for a reference model and the chosen responses are good enough to copy, as "
+            "in translation."
+        ),
         options=CPOOptions,
     ),
     _method(
         _mean(_logp),
-        lambda chosen, rejected, options: losses.dpo.simpo(chosen, rejected, options.beta, options.gamma_ratio * options.beta),
+        lambda chosen, rejected, options: losses.dpo.simpo(
+            chosen, rejected, options.beta, options.gamma_ratio * options.beta
+        ),
         name="simpo",
         title="Simple preference optimisation",
         paper="2405.14734",

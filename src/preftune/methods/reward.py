@@ -1,4 +1,4 @@
-"""Methods that train a reward model: one score for each response, or one for each attribute."""
+"""Reward modelling: pairwise (Bradley-Terry), pointwise and listwise, with one head or one per attribute."""
 
 from __future__ import annotations
 
@@ -37,19 +37,27 @@ class ImitationOptions(Options):
     """Settings of all reward models."""
 
     imitation: float = Field(
-        0.0, ge=0.0, description="weight of an added SFT loss on the best response, for which the model keeps its language head; 0 is off"
+        0.0,
+        ge=0.0,
+        description=(
+            "weight of an added SFT loss on the best response, for which the model keeps its language head; 0 is off"
+        ),
     )
     normalise: Normalise = Field(
         "none",
-        description="after training, shift and scale scores to mean 0 and standard deviation 1 over the best responses, or over all; "
-        "measured on the held-out records if there are any, else on the training records",
+        description=(
+            "after training, shift and scale scores to mean 0 and standard deviation 1 over the best responses, or "
+            "over all; measured on the held-out records if there are any, else on the training records"
+        ),
     )
     freeze: Freeze = False
 
     @model_validator(mode="after")
     def _learns(self) -> ImitationOptions:
         refuse(
-            self.freeze and self.imitation, "method.imitation", "`imitation` has no effect with `freeze`: the language model does not learn"
+            self.freeze and self.imitation,
+            "method.imitation",
+            "`imitation` has no effect with `freeze`: the language model does not learn",
         )
         return self
 
@@ -60,55 +68,83 @@ class AttributeOptions(ImitationOptions):
     attributes: tuple[Annotated[str, Field(min_length=1)], ...] = Field(
         (), description="names of the scores to learn, with one head each; empty learns the overall order or score"
     )
-    weights: dict[str, Annotated[float, Field(gt=0.0)]] = Field({}, description="weight of each attribute's loss, by name; default 1")
+    weights: dict[str, Annotated[float, Field(gt=0.0)]] = Field(
+        {}, description="weight of each attribute's loss, by name; default 1"
+    )
     score_weights: dict[str, float] = Field(
         {},
-        description="weight of each attribute in a response's final score, by name; default 1, negative where less is better",
+        description=(
+            "weight of each attribute in a response's final score, by name; default 1, negative where less is better"
+        ),
     )
 
     @model_validator(mode="after")
     def _attributes_once(self) -> AttributeOptions:
-        refuse(len(set(self.attributes)) < len(self.attributes), "method.attributes", "`attributes` contains a name twice")
+        refuse(
+            len(set(self.attributes)) < len(self.attributes), "method.attributes", "`attributes` contains a name twice"
+        )
         for key, weights in (("weights", self.weights), ("score_weights", self.score_weights)):
             for name in weights:
-                refuse(name not in self.attributes, f"method.{key}", t("`{key}` has `{name}`, which is not in `attributes`", key, name))
+                refuse(
+                    name not in self.attributes,
+                    f"method.{key}",
+                    t("`{key}` has `{name}`, which is not in `attributes`", key, name),
+                )
         why = "`score_weights` are all 0, so every response would score 0"
-        refuse(self.attributes and not any(self.score_weights.get(name, 1.0) for name in self.attributes), "method.score_weights", why)
+        refuse(
+            self.attributes and not any(self.score_weights.get(name, 1.0) for name in self.attributes),
+            "method.score_weights",
+            why,
+        )
         return self
 
 
 class RewardOptions(PairOptions, AttributeOptions):
     """Pairwise reward model."""
 
-    centering: float = Field(0.0, ge=0.0, description="weight of (r_i + r_j)^2, which keeps rewards centred on 0; 0.01 is usual, 0 is off")
+    centering: float = Field(
+        0.0, ge=0.0, description="weight of (r_i + r_j)^2, which keeps rewards centred on 0; 0.01 is usual, 0 is off"
+    )
     label_smoothing: float = Field(0.0, ge=0.0, lt=0.5, description="assumed probability that a comparison is wrong")
     confidence: Confidence = 0.0
     margin: Literal["none", "given"] = Field(
-        "none", description="margin between the two rewards: none, or the strength that annotators gave with the comparison"
+        "none",
+        description="margin between the two rewards: none, or the strength that annotators gave with the comparison",
     )
     margin_scale: float | None = Field(None, gt=0.0, description="factor from strength to margin; null is 1")
     safety: str | None = Field(
         None,
         min_length=1,
-        description="name of the safety attribute, one of two: it is the final score of responses that it finds unsafe, the other "
-        "attribute that of all others (Llama 2, arXiv 2307.09288); null adds attributes up",
+        description=(
+            "name of the safety attribute, one of two: it is the final score of responses that it finds unsafe, the "
+            "other attribute that of all others (Llama 2, arXiv 2307.09288); null adds attributes up"
+        ),
     )
     safety_threshold: float | None = Field(
-        None, gt=0.0, lt=1.0, description="for `safety`: a response is unsafe if the sigmoid of its reward is below this; null is 0.15"
+        None,
+        gt=0.0,
+        lt=1.0,
+        description="for `safety`: a response is unsafe if the sigmoid of its reward is below this; null is 0.15",
     )
 
     @model_validator(mode="after")
     def _consistent(self) -> RewardOptions:
         why = "`margin_scale` has no effect without `margin: given`"
         refuse(self.margin_scale is not None and self.margin == "none", "method.margin_scale", why)
-        why = "`margin: given` cannot be used with `attributes`: a strength belongs to a comparison, not to an attribute"
+        why = (
+            "`margin: given` cannot be used with `attributes`: a strength belongs to a comparison, not to an attribute"
+        )
         refuse(self.attributes and self.margin == "given", "method.margin", why)
         why = "`pairs` cannot be used with `attributes`: each attribute has its own ranking"
         refuse(self.attributes and self.pairs != "all", "method.pairs", why)
         why = "`safety_threshold` has no effect without `safety`"
         refuse(self.safety_threshold is not None and self.safety is None, "method.safety_threshold", why)
         why = "`safety` must name one of two `attributes`"
-        refuse(self.safety is not None and (self.safety not in self.attributes or len(self.attributes) != 2), "method.safety", why)
+        refuse(
+            self.safety is not None and (self.safety not in self.attributes or len(self.attributes) != 2),
+            "method.safety",
+            why,
+        )
         why = "`score_weights` has no effect with `safety`: only one attribute at a time is the score"
         refuse(self.safety is not None and self.score_weights, "method.score_weights", why)
         return self
@@ -123,7 +159,11 @@ class PointwiseOptions(AttributeOptions):
         "or by each one's offset on responses that several annotators scored",
     )
     shrinkage: float | None = Field(
-        None, ge=0.0, description="for zscore: how many average ratings are added to each annotator's own, for those with few; null is 5"
+        None,
+        ge=0.0,
+        description=(
+            "for zscore: how many average ratings are added to each annotator's own, for those with few; null is 5"
+        ),
     )
 
     @model_validator(mode="after")
@@ -137,39 +177,45 @@ class ListwiseOptions(ImitationOptions):
     """Listwise reward model."""
 
     mean_over_stages: bool = Field(
-        False, description="divide a ranking's loss by its number of stages, so that long rankings count no more than pairs"
+        False,
+        description="divide a ranking's loss by its number of stages, so that long rankings count no more than pairs",
     )
 
 
-# ---------------------------------------------------------------- what is used of a record
+# ---------------------------------------------------------------- response selection
 
 
 def _with_ratings(record: TokenizedRecord, options: AttributeOptions) -> TokenizedRecord | str:
-    """The responses with a rating to learn. Where nothing orders them, their scores are the weighted means of those ratings."""
+    """Keep the responses with a target rating. If they have no order, their scores are the weighted mean ratings."""
     unrated = np.full(len(record.responses), np.nan)
-    named = [record.ratings.get(name, unrated) for name in options.attributes]
-    rated = np.stack(named or [record.ratings.get(SCORE, record.ratings.get("overall", unrated))], 1)
+    columns = [record.ratings.get(name, unrated) for name in options.attributes]
+    if not columns:
+        columns = [record.ratings.get(SCORE, record.ratings.get("overall", unrated))]
+    rated = np.stack(columns, 1)
     known = ~np.isnan(rated)
-    some = np.flatnonzero(known.any(1))
-    if not len(some):
+    kept = np.flatnonzero(known.any(1))
+    if not len(kept):
         return "no_score"
     scores = record.scores
     if np.isnan(scores).all():
         weight = known * np.array(_scoring(options).weights or _weights(options))
-        total, size = (np.nan_to_num(rated) * weight).sum(1), np.abs(weight).sum(1)
-        scores = np.divide(total, size, out=unrated.copy(), where=size > 0)
-    return replace(record, target_ratings=rated, scores=scores).keep(some.tolist())
+        weighted_sum = (np.nan_to_num(rated) * weight).sum(1)
+        total_weight = np.abs(weight).sum(1)
+        scores = np.divide(weighted_sum, total_weight, out=unrated.copy(), where=total_weight > 0)
+    return replace(record, target_ratings=rated, scores=scores).keep(kept.tolist())
 
 
 def _keep_pairs(record: TokenizedRecord, options: RewardOptions) -> TokenizedRecord | str:
-    """As `keep_preferred`; with attributes all responses that have one, if two of them differ in any."""
+    """Select as `keep_preferred` does. With attributes, keep the rated responses if two differ in any attribute."""
     if not options.attributes:
         return keep_preferred(record, options)
     kept = _with_ratings(record, options)
     if isinstance(kept, str) or kept.target_ratings is None:
         return kept
-    apart = (kept.target_ratings[:, None] > kept.target_ratings[None, :]).any()
-    return kept if apart else "no_preference"
+    ratings_differ = (kept.target_ratings[:, None] > kept.target_ratings[None, :]).any()
+    if not ratings_differ:
+        return "no_preference"
+    return kept
 
 
 # ---------------------------------------------------------------- checks of the records
@@ -181,67 +227,99 @@ def _check_attributes(examples: Sequence[Example], options: AttributeOptions) ->
     scored = sorted(name for name in ratings_of(examples) if name is not None)
     for name in options.attributes:
         if name not in scored:
-            near = closest(name, scored)
-            fix = t("Did you mean {near}?", near) if near else t("Scored attributes: {scored}.", ", ".join(scored) or t("none"))
-            raise UserError(t("no record has a score for `{name}`, which is in method.attributes", name), where=examples[0].where, fix=fix)
+            suggestion = closest(name, scored)
+            if suggestion:
+                fix = t("Did you mean {near}?", suggestion)
+            else:
+                fix = t("Scored attributes: {scored}.", ", ".join(scored) or t("none"))
+            raise UserError(
+                t("no record has a score for `{name}`, which is in method.attributes", name),
+                where=examples[0].where,
+                fix=fix,
+            )
 
 
 def _check_pairs(examples: Sequence[Example], options: RewardOptions) -> None:
     _check_attributes(examples, options)
-    if options.margin == "given" and not any(one.strength is not None for example in examples for one in example.comparisons):
-        raise UserError(
-            "no comparison has a strength, which `margin: given` needs",
-            where=examples[0].where,
-            fix="Give comparisons a `strength` (pairs a `margin`), or set method.margin to none.",
-        )
+    if options.margin != "given":
+        return
+    for example in examples:
+        if any(comparison.strength is not None for comparison in example.comparisons):
+            return
+    raise UserError(
+        "no comparison has a strength, which `margin: given` needs",
+        where=examples[0].where,
+        fix="Give comparisons a `strength` (pairs a `margin`), or set method.margin to none.",
+    )
 
 
 def _check_ratings(examples: Sequence[Example], options: PointwiseOptions) -> None:
     _check_attributes(examples, options)
     if options.annotators == "none":
         return
-    where, fix = examples[0].where, "set method.annotators to none."
+    where = examples[0].where
+    fix = "set method.annotators to none."
     if all(example.annotator is None for example in examples):
-        raise UserError("no record names its annotator", where=where, fix=t("Give records an `annotator`, or {fix}", fix))
+        raise UserError(
+            "no record names its annotator", where=where, fix=t("Give records an `annotator`, or {fix}", fix)
+        )
     if options.annotators == "additive" and not any(shared_items(ratings) for ratings in ratings_of(examples).values()):
         what = "no response is scored by two annotators, which `annotators: additive` needs to compare them"
         raise UserError(what, where=where, fix=t("Use zscore, or {fix}", fix))
 
 
 def _calibrate(examples: Sequence[Example], options: PointwiseOptions) -> Callable[[Example], Example]:
+    """Return a function that corrects an example's ratings for annotator bias."""
     if options.annotators == "none":
         return lambda example: example
     if options.annotators == "additive":
         return calibrator(examples, additive)
-    return calibrator(examples, zscore if options.shrinkage is None else partial(zscore, shrinkage=options.shrinkage))
+    if options.shrinkage is None:
+        return calibrator(examples, zscore)
+    return calibrator(examples, partial(zscore, shrinkage=options.shrinkage))
 
 
 # ---------------------------------------------------------------- losses
 
 
 def _weights(options: AttributeOptions) -> list[float]:
-    """Weight of each head's loss."""
+    """Return the weight of each head's loss."""
     return [options.weights.get(name, 1.0) for name in options.attributes] or [1.0]
 
 
 def _scoring(options: AttributeOptions) -> Scoring:
-    """How the heads become one score."""
-    safety, threshold = getattr(options, "safety", None), getattr(options, "safety_threshold", None) or Scoring.threshold
-    weights = tuple(options.score_weights.get(name, 1.0) for name in options.attributes) if options.score_weights else ()
+    """Return how the heads are combined into one score."""
+    safety = getattr(options, "safety", None)
+    threshold = getattr(options, "safety_threshold", None) or Scoring.threshold
+    weights: tuple[float, ...] = ()
+    if options.score_weights:
+        weights = tuple(options.score_weights.get(name, 1.0) for name in options.attributes)
     return Scoring(options.attributes, weights, safety=safety, threshold=threshold)
 
 
 def _over_heads(
-    out: Outputs, options: AttributeOptions, loss_of: Callable[[Tensor, int], tuple[Tensor, Metrics]]
+    out: Outputs, options: AttributeOptions, head_loss: Callable[[Tensor, int], tuple[Tensor, Metrics]]
 ) -> tuple[Tensor, Metrics]:
-    """Σ_a w_a L_a over heads, with L_a = `loss_of`([G, N] rewards of head a, a). Metrics are over all heads; accuracy also for each."""
+    """Compute Σ_a w_a L_a over the heads, with L_a = `head_loss`([G, N] rewards of head a, a).
+
+    Metrics are pooled over all heads; accuracy is also reported for each head.
+    """
     assert out.rewards is not None
-    rewards = out.rewards if out.rewards.ndim == 3 else out.rewards.unsqueeze(2)
-    losses, metrics = zip(*(loss_of(rewards[..., a], a) for a in range(rewards.shape[2])), strict=True)
-    total = sum(weight * loss for weight, loss in zip(_weights(options), losses, strict=True))
-    merged: Metrics = {name: (_sum(m[name][0] for m in metrics), _sum(m[name][1] for m in metrics)) for name in metrics[0]}
-    if len(metrics) > 1:
-        merged |= {f"accuracy_{name}": m["accuracy"] for name, m in zip(options.attributes, metrics, strict=True) if "accuracy" in m}
+    rewards = out.rewards
+    if rewards.ndim != 3:
+        rewards = rewards.unsqueeze(2)
+    results = [head_loss(rewards[..., head], head) for head in range(rewards.shape[2])]
+    head_losses, head_metrics = zip(*results, strict=True)
+    total = sum(weight * loss for weight, loss in zip(_weights(options), head_losses, strict=True))
+    merged: Metrics = {}
+    for name in head_metrics[0]:
+        numerator = _sum(metrics[name][0] for metrics in head_metrics)
+        denominator = _sum(metrics[name][1] for metrics in head_metrics)
+        merged[name] = (numerator, denominator)
+    if len(head_metrics) > 1:
+        for attribute, metrics in zip(options.attributes, head_metrics, strict=True):
+            if "accuracy" in metrics:
+                merged[f"accuracy_{attribute}"] = metrics["accuracy"]
     return total, merged
 
 
@@ -250,12 +328,16 @@ def _sum(values: Iterable[Tensor]) -> Tensor:
     return sum(rest, start=first)
 
 
-def _with_sft(result: tuple[Tensor, Metrics], out: Outputs, batch: Batch, options: ImitationOptions) -> tuple[Tensor, Metrics]:
-    """Loss and metrics with the SFT loss on the best response added."""
+def _with_sft(
+    result: tuple[Tensor, Metrics], out: Outputs, batch: Batch, options: ImitationOptions
+) -> tuple[Tensor, Metrics]:
+    """Add the SFT loss on the best response, and its metrics, if `options.imitation` is set."""
     if not options.imitation:
         return result
     assert out.token_logprobs is not None
-    nll, metrics = losses.single.best_response_likelihood(batch.mean_per_response(out.token_logprobs), batch.best, batch.prompt_weight)
+    nll, metrics = losses.single.best_response_likelihood(
+        batch.mean_per_response(out.token_logprobs), batch.best, batch.prompt_weight
+    )
     return result[0] + options.imitation * nll, result[1] | metrics
 
 
@@ -266,15 +348,18 @@ def _imitates(options: ImitationOptions) -> bool:
 def _pairwise(formula: Formula, out: Outputs, batch: Batch, options: RewardOptions) -> tuple[Tensor, Metrics]:
     strength = None
     if options.margin == "given" and batch.margin is not None:
-        strength = batch.margin if options.margin_scale is None else options.margin_scale * batch.margin
+        strength = batch.margin
+        if options.margin_scale is not None:
+            strength = options.margin_scale * strength
 
-    def loss_of(rewards: Tensor, a: int) -> tuple[Tensor, Metrics]:
+    def head_loss(rewards: Tensor, head: int) -> tuple[Tensor, Metrics]:
         preference = batch.preference
         if options.attributes:
             assert batch.target_ratings is not None
-            preference = losses.single.higher(batch.target_ratings[..., a]).to(preference.dtype)
-        if own := losses.weak.own_label_weight(options.confidence, out.progress):
-            preference = losses.weak.confident_pairs(preference, rewards, own)
+            preference = losses.single.higher(batch.target_ratings[..., head]).to(preference.dtype)
+        confidence = losses.weak.own_label_weight(options.confidence, out.progress)
+        if confidence:
+            preference = losses.weak.confident_pairs(preference, rewards, confidence)
         return losses.pairwise.reward_pairwise(
             rewards,
             preference,
@@ -285,24 +370,29 @@ def _pairwise(formula: Formula, out: Outputs, batch: Batch, options: RewardOptio
             formula=lambda chosen, rejected: formula(chosen, rejected, options),
         )
 
-    return _with_sft(_over_heads(out, options, loss_of), out, batch, options)
+    return _with_sft(_over_heads(out, options, head_loss), out, batch, options)
 
 
 def _with_formula(formula: Formula) -> LossFunction:
-    """The pairwise loss with this formula for the scores of a pair."""
+    """Return the pairwise loss with this formula for the rewards of a pair."""
     return partial(_pairwise, formula)
 
 
 def _pointwise(out: Outputs, batch: Batch, options: PointwiseOptions) -> tuple[Tensor, Metrics]:
     rated = batch.target_ratings
     assert rated is not None
-    result = _over_heads(out, options, lambda rewards, a: losses.single.squared_error(rewards, rated[..., a], batch.response_weight))
-    return _with_sft(result, out, batch, options)
+
+    def head_loss(rewards: Tensor, head: int) -> tuple[Tensor, Metrics]:
+        return losses.single.squared_error(rewards, rated[..., head], batch.response_weight)
+
+    return _with_sft(_over_heads(out, options, head_loss), out, batch, options)
 
 
 def _listwise(out: Outputs, batch: Batch, options: ListwiseOptions) -> tuple[Tensor, Metrics]:
     assert out.rewards is not None
-    result = losses.ranking.reward_listwise(out.rewards, batch.preference > 0, batch.prompt_weight, options.mean_over_stages)
+    result = losses.ranking.reward_listwise(
+        out.rewards, batch.preference > 0, batch.prompt_weight, options.mean_over_stages
+    )
     return _with_sft(result, out, batch, options)
 
 
@@ -312,7 +402,10 @@ ROWS = (
         title="Reward model, pairwise",
         paper="2203.02155",
         summary="learn to score responses from comparisons, with the Bradley-Terry loss over all pairs of a prompt",
-        when="Use it to score samples for best-of-N, rejection sampling and RL, or to evaluate. Long RL over-optimises it.",
+        when=(
+            "Use it to score samples for best-of-N, rejection sampling and RL, or to evaluate. Long RL over-optimises "
+            "it."
+        ),
         needs="two or more responses with ranks, scores or comparisons",
         options=RewardOptions,
         defaults={"lr": 1e-5},
@@ -332,7 +425,10 @@ ROWS = (
         name="reward_pointwise",
         title="Reward model, pointwise",
         summary="learn to predict people's ratings, with a squared error for each response",
-        when="Use it when a rating means the same for all prompts and annotators, or responses were rated alone. It ignores comparisons.",
+        when=(
+            "Use it when a rating means the same for all prompts and annotators, or responses were rated alone. It "
+            "ignores comparisons."
+        ),
         needs="a response with a score",
         options=PointwiseOptions,
         defaults={"lr": 1e-5},

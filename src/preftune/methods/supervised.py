@@ -1,4 +1,4 @@
-"""Supervised fine-tuning."""
+"""Supervised fine-tuning (SFT), optionally weighted by score."""
 
 from __future__ import annotations
 
@@ -31,8 +31,10 @@ class SFTOptions(Options):
 
     turns: Literal["last", "all"] = Field(
         "all",
-        description="which assistant turns of a conversation are trained on: all, or only the last one; with `weights` always the last, "
-        "because earlier turns have no score",
+        description=(
+            "which assistant turns of a conversation are trained on: all, or only the last one; with `weights` always "
+            "the last, because earlier turns have no score"
+        ),
     )
     responses: Literal["best", "all"] = Field(
         "best", description="which of several ranked responses are trained on; those with `label: false` never are"
@@ -54,31 +56,48 @@ MAX_EXPONENT = 20.0
 
 
 def _keep(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord | str:
-    kept = keep_desirable(record, options) if options.responses == "all" else keep_best(record, options)
-    return kept if options.weights == "none" or isinstance(kept, str) else _weighted(kept, options)
+    if options.responses == "all":
+        kept = keep_desirable(record, options)
+    else:
+        kept = keep_best(record, options)
+    if options.weights == "none" or isinstance(kept, str):
+        return kept
+    return _weighted(kept, options)
 
 
 def _weighted(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord | str:
-    """The record with weights for its responses, without those of weight 0. Raises UserError for a score that cannot be a weight."""
+    """Weight the responses by score and drop those of weight 0. Raises UserError if a score cannot be a weight."""
     scores = record.ratings.get(SCORE, record.ratings.get("overall"))
     if scores is None or not np.isfinite(scores).all():
-        raise UserError("a response has no score to weigh it by", where=record.where, fix="Score all, or set method.weights to none.")
+        raise UserError(
+            "a response has no score to weigh it by",
+            where=record.where,
+            fix="Score all, or set method.weights to none.",
+        )
     if options.weights == "score":
         if scores.min() < 0:
             fix = "Set method.weights to exp_score, or use scores of 0 and more."
             raise UserError(
-                t("a response's score is {score:g}, and a weight cannot be negative", scores.min()), where=record.where, fix=fix
+                t("a response's score is {score:g}, and a weight cannot be negative", scores.min()),
+                where=record.where,
+                fix=fix,
             )
         weights = scores
     else:
         exponents = scores / (options.temperature or 1.0)
         largest = exponents[np.abs(exponents).argmax()]
         if abs(largest) > MAX_EXPONENT:
-            what = t("score / temperature is {largest:g}; beyond {most:g} one response outweighs all others", largest, MAX_EXPONENT)
+            what = t(
+                "score / temperature is {largest:g}; beyond {most:g} one response outweighs all others",
+                largest,
+                MAX_EXPONENT,
+            )
             raise UserError(what, where=record.where, fix="Raise method.temperature.")
         weights = np.exp(exponents)
     kept = np.flatnonzero(weights > 0)
-    return replace(record, weights=weights).keep(kept.tolist()) if len(kept) else "no_weight"
+    if not len(kept):
+        return "no_weight"
+    return replace(record, weights=weights).keep(kept.tolist())
 
 
 def _warn_about_ignored_scores(records: Sequence[TokenizedRecord], options: SFTOptions) -> str | None:
@@ -113,7 +132,10 @@ ROWS = (
         aliases=("pt", "pretrain", "pretraining", "instruction_tuning"),
         paper="2203.02155",
         summary="train on the best response of each record with the usual language modelling loss",
-        when="The first step: it teaches the task and the format, and the other methods start from it. It ignores worse responses.",
+        when=(
+            "The first step: it teaches the task and the format, and the other methods start from it. It ignores worse "
+            "responses."
+        ),
         needs="a response; of several ranked ones the best is used",
         options=SFTOptions,
         defaults={"lr": 2e-5},
