@@ -13,9 +13,22 @@ from preftune.data.tables.questions import Note, Question
 Roles = Mapping[str, str | None]
 """Each column with its role; an empty one where somebody said that it is not used, None where nobody has said anything."""
 ROLES = (
-    "prompt", "input", "response", "chosen", "rejected", "winner", "score", "rank", "label", "model", "annotator", "seconds", "time",
-    "system", "reference_answer",
-)  # fmt: skip
+    "prompt",
+    "input",
+    "response",
+    "chosen",
+    "rejected",
+    "winner",
+    "score",
+    "rank",
+    "label",
+    "model",
+    "annotator",
+    "seconds",
+    "time",
+    "system",
+    "reference_answer",
+)
 _SAME = {
     **dict.fromkeys(("question", "query", "instruction", "problem", "user"), "prompt"),
     **dict.fromkeys(("completion", "answer", "output", "generation", "reply", "assistant"), "response"),

@@ -7,9 +7,19 @@ from datetime import date
 from preftune.language import t
 
 MONTHS = (
-    "{day} January", "{day} February", "{day} March", "{day} April", "{day} May", "{day} June",
-    "{day} July", "{day} August", "{day} September", "{day} October", "{day} November", "{day} December",
-)  # fmt: skip
+    "{day} January",
+    "{day} February",
+    "{day} March",
+    "{day} April",
+    "{day} May",
+    "{day} June",
+    "{day} July",
+    "{day} August",
+    "{day} September",
+    "{day} October",
+    "{day} November",
+    "{day} December",
+)
 
 
 def written(day: date) -> str:

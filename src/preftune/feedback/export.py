@@ -53,7 +53,11 @@ _INNER = re.compile(r"""([;\t\r\n])(?="*[=+\-@＝＋－＠])""")
 
 
 def records_of(
-    engine: Engine, task: str | None = None, aggregate: Aggregate = "soft", own_answers: bool = False, newest_guideline: bool = False
+    engine: Engine,
+    task: str | None = None,
+    aggregate: Aggregate = "soft",
+    own_answers: bool = False,
+    newest_guideline: bool = False,
 ) -> tuple[list[Example], Counter[str]]:
     """The training records of a project, or of the task of this name, and how many judgements are not used, by reason.
 
@@ -83,7 +87,10 @@ def to_records(judgements: Sequence[Judgement], aggregate: Aggregate = "soft") -
     Each record's `meta` names the project and the judgements that it was made of.
     """
     votes = [one for one in judgements if not one.is_verdict]
-    by_item, decided = defaultdict[int, list[Judgement]](list), {one.item_id: [one] for one in judgements if one.is_verdict}
+    by_item, decided = (
+        defaultdict[int, list[Judgement]](list),
+        {one.item_id: [one] for one in judgements if one.is_verdict},
+    )
     for one in votes:
         by_item[one.item_id].append(one)
     reliability = reliabilities(with_majority(votes)) if aggregate == "weighted" else None
@@ -112,7 +119,14 @@ def to_records(judgements: Sequence[Judgement], aggregate: Aggregate = "soft") -
         item = mine[0].item
         meta = {**item.meta, **_in_words(mine), "judgements": [one.id for one in mine]}
         made.append(
-            Example(pictures.as_prompt(item.prompt), built[0], id=f"item-{number}", comparisons=built[1], meta=meta, where=f"item {number}")
+            Example(
+                pictures.as_prompt(item.prompt),
+                built[0],
+                id=f"item-{number}",
+                comparisons=built[1],
+                meta=meta,
+                where=f"item {number}",
+            )
         )
     return made, unused
 
@@ -120,7 +134,9 @@ def to_records(judgements: Sequence[Judgement], aggregate: Aggregate = "soft") -
 def _in_words(mine: Sequence[Judgement]) -> dict[str, str]:
     """What annotators said of an item, for a method that learns from words: comments, one a line, and an answer that they corrected."""
     comments = dict.fromkeys(" ".join(one.comment.split()) for one in mine if one.comment)
-    corrections = [text for one in mine if (text := one.value.get("correction") or (one.item.responses and one.value.get("text")))]
+    corrections = [
+        text for one in mine if (text := one.value.get("correction") or (one.item.responses and one.value.get("text")))
+    ]
     said = {"comment": "\n".join(comments), "correction": corrections[-1] if corrections else ""}
     return {name: text for name, text in said.items() if text}
 
@@ -131,7 +147,11 @@ def aggregate_of(name: str, where: str) -> Aggregate:
     for way in get_args(Aggregate):
         if way == name:
             return way
-    raise UserError(t("there is no aggregation called {name!r}", name), where=where, fix=t("Use {names}.", ", ".join(get_args(Aggregate))))
+    raise UserError(
+        t("there is no aggregation called {name!r}", name),
+        where=where,
+        fix=t("Use {names}.", ", ".join(get_args(Aggregate))),
+    )
 
 
 def read_project(place: str) -> list[Example]:
@@ -151,7 +171,11 @@ def read_project(place: str) -> list[Example]:
     if not made:
         raise UserError("nobody has judged anything here yet", where=project, fix="Open the app: preftune app")
     pictures.write(engine, made, cache_home())
-    return [one for example in made if isinstance(one := located(example, cache_home()) if images_in(example.prompt) else example, Example)]
+    return [
+        one
+        for example in made
+        if isinstance(one := located(example, cache_home()) if images_in(example.prompt) else example, Example)
+    ]
 
 
 Built = tuple[tuple[Response, ...], tuple[records.Comparison, ...]] | str
@@ -177,7 +201,9 @@ def _preferred(
         for comparison in each:
             weight = 1.0 if reliability is None else reliability[str(comparison.annotator)]
             votes[comparison.first, comparison.second].append((comparison.outcome, weight))
-        share = {pair: np.average([o for o, _ in cast], weights=[w + 1e-9 for _, w in cast]) for pair, cast in votes.items()}
+        share = {
+            pair: np.average([o for o, _ in cast], weights=[w + 1e-9 for _, w in cast]) for pair, cast in votes.items()
+        }
         if aggregate in ("majority", "adjudicated"):
             share = {pair: 0.5 + 0.5 * np.sign(value - 0.5) for pair, value in share.items()}
         each = [records.Comparison(i, j, float(value)) for (i, j), value in share.items()]
@@ -185,10 +211,16 @@ def _preferred(
     spoilt, given = _spoilt(mine), _rated(mine, strict)[0] if rating else _as_given(mine)
     better = lambda one: one.first if one.outcome > 0.5 else one.second
     each = [replace(one, outcome=0.5, strength=None) if better(one) in spoilt else one for one in each]
-    written = [Response(one.value["correction"], meta={"annotator": one.annotator}) for one in mine if "correction" in one.value]
+    written = [
+        Response(one.value["correction"], meta={"annotator": one.annotator})
+        for one in mine
+        if "correction" in one.value
+    ]
     for n, response in enumerate(written, start=len(given)):
         each += [records.Comparison(n, shown, 1.0, None, response.meta["annotator"]) for shown in range(len(given))]
-    if all(one.outcome == 0.5 for one in each) and not (_in_words(mine) or any(response.score is not None for response in given)):
+    if all(one.outcome == 0.5 for one in each) and not (
+        _in_words(mine) or any(response.score is not None for response in given)
+    ):
         bad = any(one.value.get("both_bad") for one in mine)
         return "somebody called both answers bad" if bad else "no response was preferred over another"
     return (*given, *written), tuple(each)
@@ -203,9 +235,13 @@ def _rated(
         if response.label is False:
             rated.append(response)
             continue
-        points = defaultdict[str, list[float]](list)  # an imported annotator may have rated other attributes than the next
+        points = defaultdict[str, list[float]](
+            list
+        )  # an imported annotator may have rated other attributes than the next
         for one in mine:
-            for name, score in one.value["scores"][n].items() if "scores" in one.value else ():  # or they were asked only to compare
+            for name, score in (
+                one.value["scores"][n].items() if "scores" in one.value else ()
+            ):  # or they were asked only to compare
                 points[name].append(score - strict.get((one.task, name, one.annotator), 0.0))
         scores = {name: float(np.mean(given)) for name, given in points.items()}
         rated.append(replace(response, score=scores if len(scores) > 1 else next(iter(scores.values()))))
@@ -215,7 +251,9 @@ def _rated(
 def _stepwise(mine: Sequence[Judgement]) -> Built:
     """Labels of steps: the one that most annotators gave; where votes are even the first, so that stored projects give what they gave."""
     steps = []
-    for text, labels in zip(steps_of(mine[0].texts[0]), zip(*(one.value["labels"] for one in mine), strict=True), strict=True):
+    for text, labels in zip(
+        steps_of(mine[0].texts[0]), zip(*(one.value["labels"] for one in mine), strict=True), strict=True
+    ):
         usual = multimode(label for label in labels if label is not None)
         steps.append(StepLabel(text, float(usual[0]) if usual else None))
     if all(step.label is None for step in steps):
@@ -225,7 +263,10 @@ def _stepwise(mine: Sequence[Judgement]) -> Built:
 
 def _marked(mine: Sequence[Judgement]) -> Built:
     """What every annotator marked, worth its weight and its share of the annotators. Frames in a picture are in the response's `meta`."""
-    given, each = _as_given(mine)[0], [(span, span.get("weight", 1) / len(mine)) for one in mine for span in one.value["spans"]]
+    given, each = (
+        _as_given(mine)[0],
+        [(span, span.get("weight", 1) / len(mine)) for one in mine for span in one.value["spans"]],
+    )
     if is_picture(given.text):
         return (replace(given, meta={**given.meta, "frames": [{**span, "value": value} for span, value in each]}),), ()
     spans = tuple(SpanLabel(span["start"], span["end"], span["category"], value) for span, value in each)
@@ -235,7 +276,9 @@ def _marked(mine: Sequence[Judgement]) -> Built:
 def _written(mine: Sequence[Judgement]) -> Built:
     """Written responses; an improved one is better than what it was made of."""
     written = [Response(one.value["text"], rank=1, meta={"annotator": one.annotator}) for one in mine]
-    plain = lambda text: text.replace("\r\n", "\n").strip()  # a form changes nothing else of a text that was saved as it is
+    plain = lambda text: text.replace(
+        "\r\n", "\n"
+    ).strip()  # a form changes nothing else of a text that was saved as it is
     same = {plain(one.text) for one in written}
     return (*written, *(replace(one, rank=2) for one in _as_given(mine) if plain(one.text) not in same)), ()
 
@@ -246,7 +289,9 @@ def _as_given(mine: Sequence[Judgement]) -> tuple[Response, ...]:
     """
     item, marked, spoilt = mine[0].item, _marked_as_invented(mine), _spoilt(mine)
     cut = item.meta.get("cut", ())
-    about = lambda n, model: ({} if model is None else {"model": model}) | ({"invented": marked[n] / len(mine)} if marked[n] else {})
+    about = lambda n, model: (
+        ({} if model is None else {"model": model}) | ({"invented": marked[n] / len(mine)} if marked[n] else {})
+    )
     return tuple(
         Response(text, finished=n not in cut, label=False if n in spoilt else None, meta=about(n, model))
         for n, (text, model) in enumerate(item.responses)
@@ -273,7 +318,11 @@ def _leniency(judgements: Sequence[Judgement]) -> dict[tuple[str, str, str], flo
         for n, scores in enumerate(one.value.get("scores", ())):
             for name, value in scores.items():
                 by_name[one.task, name].append(AnnotatorRating(one.annotator, (one.item_id, n), value))
-    return {(*name, annotator): value for name, said in by_name.items() for annotator, value in leniency(said, LENIENCY_RIDGE).items()}
+    return {
+        (*name, annotator): value
+        for name, said in by_name.items()
+        for annotator, value in leniency(said, LENIENCY_RIDGE).items()
+    }
 
 
 def reliabilities(agreed: Mapping[str, Sequence[float]]) -> Mapping[str, float]:
@@ -325,7 +374,9 @@ def write_judgements(engine: Engine, file: str, task: str = "", newest_guideline
 
     Text stays text: no spreadsheet takes a cell for a formula.
     """
-    judgements = [one for one in counted(snapshot(engine), task or None)[0] if not (newest_guideline and one.is_outdated)]
+    judgements = [
+        one for one in counted(snapshot(engine), task or None)[0] if not (newest_guideline and one.is_outdated)
+    ]
     said, judged = [_said_by(one) for one in judgements], [_judged(one) for one in judgements]
     rows = [one | item for one, item in zip(said, judged, strict=True)]
     known = dict.fromkeys([*COLUMNS, *(name for row in (*said, *judged) for name in row)])
@@ -333,7 +384,9 @@ def write_judgements(engine: Engine, file: str, task: str = "", newest_guideline
     if file.lower().endswith(".xlsx"):
         write_workbook(file, names, ([row.get(name) for name in names] for row in rows))
         return len(rows)
-    with Path(file).open("w", encoding="utf-8-sig", errors="replace", newline="") as output:  # Excel knows UTF-8 by its mark
+    with Path(file).open(
+        "w", encoding="utf-8-sig", errors="replace", newline=""
+    ) as output:  # Excel knows UTF-8 by its mark
         table = csv.writer(output)
         table.writerow(names)
         table.writerows([cell(row.get(name)) for name in names] for row in rows)
@@ -355,7 +408,11 @@ def _said_by(one: Judgement) -> dict[str, Any]:
 
 def _judged(one: Judgement) -> dict[str, Any]:
     prompt = one.item.prompt
-    told = [Message("user", prompt)] if isinstance(prompt, str) else [Message(turn["role"], turn["content"], turn) for turn in prompt]
+    told = (
+        [Message("user", prompt)]
+        if isinstance(prompt, str)
+        else [Message(turn["role"], turn["content"], turn) for turn in prompt]
+    )
     turns = without_facts(told)
     prompt = turns[0].content if len(turns) == 1 else "\n\n".join(f"{turn.role}: {turn.content}" for turn in turns)
     facts = "\n\n".join(text for turn in told if FACTS in turn.extra for text in passages_in(turn))
@@ -367,7 +424,11 @@ def _judged(one: Judgement) -> dict[str, Any]:
 def _said(one: Judgement) -> Iterator[tuple[str, Any]]:
     """What somebody said, as columns."""
     value = one.value
-    yield from ((f"{name}_{LETTERS[n]}", score) for n, scores in enumerate(value.get("scores", ())) for name, score in scores.items())
+    yield from (
+        (f"{name}_{LETTERS[n]}", score)
+        for n, scores in enumerate(value.get("scores", ()))
+        for name, score in scores.items()
+    )
     yield "invented", ", ".join(LETTERS[number] for number in value.get("invented", ())) or None
     match one.kind:
         case "pair":

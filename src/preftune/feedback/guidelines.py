@@ -14,11 +14,18 @@ def newest(connection: Connection, task: int) -> Row[Any]:
     """The guideline of a task as it is now. Where people compare a model with the one before and there is none, it is that of the data."""
     versions = select(guidelines).join(tasks).order_by(guidelines.c.id.desc()).limit(1)
     own = connection.execute(versions.where(tasks.c.id == task)).one()
-    if own.text.strip() or not connection.scalar(select(tasks.c.name.startswith(COMPARED, autoescape=True)).where(tasks.c.id == task)):
+    if own.text.strip() or not connection.scalar(
+        select(tasks.c.name.startswith(COMPARED, autoescape=True)).where(tasks.c.id == task)
+    ):
         return own
     as_now = select(func.max(guidelines.c.id)).group_by(guidelines.c.task)
     of_data = versions.where(guidelines.c.id.in_(as_now), guidelines.c.text != "", tasks.c.removed.is_(None))
-    return connection.execute(of_data.order_by(None).order_by((tasks.c.kind == "pair").desc(), guidelines.c.id.desc())).first() or own
+    return (
+        connection.execute(
+            of_data.order_by(None).order_by((tasks.c.kind == "pair").desc(), guidelines.c.id.desc())
+        ).first()
+        or own
+    )
 
 
 def has_changed(engine: Engine) -> bool:

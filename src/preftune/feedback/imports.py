@@ -48,7 +48,12 @@ def add_judged(
             marked = (item._replace(meta={**item.meta, KEY: key}) for item, _ in by_item.values())
             record(connection, task, key, insert_items(connection, task, marked)[0], source, by, reading)
             new += _insert(connection, task, {key: judged for key, (_, judged) in by_item.items()})
-            log(connection, by, "imported judgements", {"task": task, "annotators": sorted({one.annotator for one in mine})})
+            log(
+                connection,
+                by,
+                "imported judgements",
+                {"task": task, "annotators": sorted({one.annotator for one in mine})},
+            )
     return new, sum(map(len, groups.values())) - new
 
 
@@ -127,13 +132,23 @@ def _insert(connection: Connection, task: int, by_item: Mapping[str, Sequence[Ju
     known, past = _assigned(connection, of_task), _history(connection, of_task)
     new = {pair: _newer(said, past[known[pair].id] if pair in known else []) for pair, said in theirs.items()}
     # an adjudicator does not vote
-    new = {pair: said for pair, said in new.items() if said and (pair not in known or known[pair].state not in (DISPUTED, VERDICT))}
+    new = {
+        pair: said
+        for pair, said in new.items()
+        if said and (pair not in known or known[pair].state not in (DISPUTED, VERDICT))
+    }
     if not new:
         return 0
-    fresh = [{"item": item, "person": who, "shown": [], "state": "done", "expires": now} for item, who in new if (item, who) not in known]
+    fresh = [
+        {"item": item, "person": who, "shown": [], "state": "done", "expires": now}
+        for item, who in new
+        if (item, who) not in known
+    ]
     if fresh:
         connection.execute(insert(assignments), fresh)
-    for again in [known[pair].id for pair in new if pair in known and known[pair].state != "done"]:  # handed out or skipped here
+    for again in [
+        known[pair].id for pair in new if pair in known and known[pair].state != "done"
+    ]:  # handed out or skipped here
         connection.execute(update(assignments).where(assignments.c.id == again).values(state="done", expires=now))
     given = _assigned(connection, of_task)
     values = [
@@ -148,9 +163,13 @@ def _insert(connection: Connection, task: int, by_item: Mapping[str, Sequence[Ju
         for number, one in enumerate(said)
     ]
     connection.execute(insert(judgements), values)
-    withdrawn = and_(assignments.c.state == "done", assignments.c.person.in_(select(persons.c.id).where(persons.c.disabled)))
+    withdrawn = and_(
+        assignments.c.state == "done", assignments.c.person.in_(select(persons.c.id).where(persons.c.disabled))
+    )
     connection.execute(update(assignments).where(withdrawn).values(state="withdrawn"))
-    count = select(func.count()).where(assignments.c.item == items.c.id, assignments.c.state == "done").scalar_subquery()
+    count = (
+        select(func.count()).where(assignments.c.item == items.c.id, assignments.c.state == "done").scalar_subquery()
+    )
     connection.execute(update(items).where(of_task).values(done=count))
     return len(values)
 
@@ -164,7 +183,9 @@ def _assigned(connection: Connection, of_task: Any) -> dict[tuple[int, int], Any
 def _history(connection: Connection, of_task: Any) -> dict[int, list[_Past]]:
     """What is stored of each assignment, the oldest first."""
     past: dict[int, list[_Past]] = defaultdict(list)
-    for row in connection.execute(select(judgements, SAID_AT).select_from(SAID).where(of_task).order_by(judgements.c.id)):
+    for row in connection.execute(
+        select(judgements, SAID_AT).select_from(SAID).where(of_task).order_by(judgements.c.id)
+    ):
         past[row.assignment].append(_Past(row.value, row.said_at))
     return past
 
@@ -176,7 +197,10 @@ def _newer(said: list[Judgement], past: Sequence[_Past]) -> list[Judgement]:
     latest = max((one.time for one in past if one.time is not None), default=-math.inf)
     left, new = list(past), list[Judgement]()
     for one in said:
-        same = next((old for old in left if old.value == one.value and (None in (old.time, one.time) or old.time == one.time)), None)
+        same = next(
+            (old for old in left if old.value == one.value and (None in (old.time, one.time) or old.time == one.time)),
+            None,
+        )
         if same is not None:
             left.remove(same)
         elif one.time is None or one.time > latest:
@@ -187,7 +211,8 @@ def _newer(said: list[Judgement], past: Sequence[_Past]) -> list[Judgement]:
 def _people(connection: Connection, names: set[str]) -> dict[str, int]:
     """Ids of the annotators of these names, who are added where they are new. `Bob`, `bob` and `Bob ` are one person."""
     known = {
-        _plain(name): person for name, person in connection.execute(select(persons.c.name, persons.c.id).order_by(persons.c.id.desc()))
+        _plain(name): person
+        for name, person in connection.execute(select(persons.c.name, persons.c.id).order_by(persons.c.id.desc()))
     }
     exact: dict[str, int] = dict(connection.execute(select(persons.c.name, persons.c.id)).all())
     for name in sorted(names):
@@ -204,7 +229,10 @@ def options_for(kind: str, said: Sequence[Judgement]) -> dict[str, Any]:
     """The options that a task needs for these answers."""
     if kind == "rate":
         scores = [(name, value) for one in said for scores in one.value["scores"] for name, value in scores.items()]
-        return {"scale": max(5, *(math.ceil(value) for _, value in scores)), "attributes": list(dict.fromkeys(name for name, _ in scores))}
+        return {
+            "scale": max(5, *(math.ceil(value) for _, value in scores)),
+            "attributes": list(dict.fromkeys(name for name, _ in scores)),
+        }
     if kind == "spans":
         return {"categories": sorted({span["category"] for one in said for span in one.value["spans"]})}
     return {}

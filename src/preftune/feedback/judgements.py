@@ -63,7 +63,9 @@ def has_words(search: str) -> ColumnElement[bool]:
     """Whether an item's prompt or one of its responses has these words."""
     as_stored = json.dumps(search)[1:-1]
     is_text = ~responses.c.text.startswith("pictures/")  # the name of a picture says nothing
-    in_response = exists().where(responses.c.item == items.c.id, is_text, responses.c.text.icontains(search, autoescape=True))
+    in_response = exists().where(
+        responses.c.item == items.c.id, is_text, responses.c.text.icontains(search, autoescape=True)
+    )
     return or_(cast(items.c.prompt, Text).icontains(as_stored, autoescape=True), in_response)
 
 
@@ -115,9 +117,15 @@ def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], C
         tasks.c.name.label("task"),
         persons.c.name,
     )
-    said = select(judgements, SAID_AT, *about, UNUSED.label("unused")).select_from(SAID).where(of_task, judgements.c.value.is_not(None))
+    said = (
+        select(judgements, SAID_AT, *about, UNUSED.label("unused"))
+        .select_from(SAID)
+        .where(of_task, judgements.c.value.is_not(None))
+    )
     drawn = select(assignments).select_from(ASSIGNED).where(of_task, assignments.c.chance.is_not(None))
-    in_order = select(responses).select_from(responses.join(items).join(tasks)).where(of_task).order_by(responses.c.number)
+    in_order = (
+        select(responses).select_from(responses.join(items).join(tasks)).where(of_task).order_by(responses.c.number)
+    )
     project, unused = project_id(engine), Counter[str]()
     with engine.connect() as connection:
         rows = connection.execute(said.order_by(judgements.c.id)).all()
@@ -128,7 +136,9 @@ def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], C
         judged = {row.item for row in rows if row.unused is None}
         now = {number: newest(connection, number) for number in {row.of_task for row in rows}}
         by_id = {
-            row.id: Item(row.prompt, texts[row.id], {**row.meta, "project": project, **chances.get(row.id, {})}, row.gold)
+            row.id: Item(
+                row.prompt, texts[row.id], {**row.meta, "project": project, **chances.get(row.id, {})}, row.gold
+            )
             for row in connection.execute(select(items).select_from(items.join(tasks)).where(of_task))
             if row.id in judged
         }
@@ -143,24 +153,36 @@ def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], C
     return found, unused
 
 
-def judgements_after(engine: Engine, last: int = 0, count: int = 1000, task: int | None = None) -> Iterator[dict[str, Any]]:
+def judgements_after(
+    engine: Engine, last: int = 0, count: int = 1000, task: int | None = None
+) -> Iterator[dict[str, Any]]:
     """The next judgements behind the one with the id `last`, as JSON objects.
 
     A newer one with the same `assignment` replaces an older one, and takes it back where its `value` is None.
     """
     query = (
         select(
-            judgements, assignments.c.item, items.c.task, items.c.prompt, items.c.gold, tasks.c.kind, persons.c.name.label("annotator")
+            judgements,
+            assignments.c.item,
+            items.c.task,
+            items.c.prompt,
+            items.c.gold,
+            tasks.c.kind,
+            persons.c.name.label("annotator"),
         )
         .select_from(SAID)
         .where(judgements.c.id > last)
         .order_by(judgements.c.id)
         .limit(count)
-    )  # fmt: skip
+    )
     with engine.connect() as connection:
         rows = connection.execute(query if task is None else query.where(items.c.task == task)).all()
         texts = defaultdict(list)
-        of_items = select(responses).where(responses.c.item.in_({row.item for row in rows})).order_by(responses.c.item, responses.c.number)
+        of_items = (
+            select(responses)
+            .where(responses.c.item.in_({row.item for row in rows}))
+            .order_by(responses.c.item, responses.c.number)
+        )
         for one in connection.execute(of_items):
             texts[one.item].append({"text": one.text, "model": one.model})
     for row in rows:
@@ -193,7 +215,9 @@ class Learned:
 
 def learned_from(engine: Engine, ids: Set[int]) -> list[Learned]:
     """The tasks of these judgements, the one with the most of them first."""
-    query = select(judgements.c.id, tasks.c.id.label("task"), tasks.c.name, persons.c.name.label("person")).select_from(SAID)
+    query = select(judgements.c.id, tasks.c.id.label("task"), tasks.c.name, persons.c.name.label("person")).select_from(
+        SAID
+    )
     made: dict[tuple[int, str], list[str]] = defaultdict(list)
     with engine.connect() as connection:
         for row in connection.execute(query):
@@ -207,7 +231,11 @@ def judged_since(engine: Engine, last: int) -> list[Any]:
     """The prompt of each judgement after the one with the id `last`. Whether a model got better is none of them."""
     of_data = ~tasks.c.name.startswith(COMPARED, autoescape=True)
     with engine.connect() as connection:
-        return [*connection.scalars(select(items.c.prompt).select_from(SAID).where(judgements.c.id > last, IS_VOTE, of_data))]
+        return [
+            *connection.scalars(
+                select(items.c.prompt).select_from(SAID).where(judgements.c.id > last, IS_VOTE, of_data)
+            )
+        ]
 
 
 def outdated(engine: Engine, ids: Set[int]) -> int:

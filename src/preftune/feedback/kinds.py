@@ -99,9 +99,18 @@ def _spans(form: Form, shown: ShownItem) -> dict[str, Any]:
     if form.get("spans"):
         spans = [check(one, text, categories) for one in _json_list(form["spans"])]
     else:
-        lines = [(name, line.strip()) for name in categories for line in form.get(f"passages_{name}", "").splitlines() if line.strip()]
+        lines = [
+            (name, line.strip())
+            for name in categories
+            for line in form.get(f"passages_{name}", "").splitlines()
+            if line.strip()
+        ]
         spans = [dict(zip(places, read(line, text, name), strict=True), category=name) for name, line in lines]
-    return {"spans": sorted({json.dumps(one): one for one in spans}.values(), key=lambda one: tuple(one[name] for name in places))}
+    return {
+        "spans": sorted(
+            {json.dumps(one): one for one in spans}.values(), key=lambda one: tuple(one[name] for name in places)
+        )
+    }
 
 
 def _json_list(text: str) -> list[Any]:
@@ -121,7 +130,9 @@ def _span(sent: Any, text: str, categories: Sequence[str]) -> dict[str, Any]:
             0 <= start < end and text[start:end] == passage and category in categories
         ):
             return {"start": start, "end": end, "category": category}
-    raise UserError("what is marked does not stand there in the answer", where="spans", fix="Reload the page and mark it again.")
+    raise UserError(
+        "what is marked does not stand there in the answer", where="spans", fix="Reload the page and mark it again."
+    )
 
 
 FRAME = ("left", "top", "width", "height")
@@ -135,7 +146,9 @@ def _frame(sent: Any, text: str, categories: Sequence[str]) -> dict[str, Any]:
         left, top, width, height = sides
         if min(left, top) >= 0 < min(width, height) and max(left + width, top + height) < 1.001:
             return {**dict(zip(FRAME, sides, strict=True)), "category": known["category"]}
-    raise UserError("what is marked does not lie in the picture", where="spans", fix="Reload the page and mark it again.")
+    raise UserError(
+        "what is marked does not lie in the picture", where="spans", fix="Reload the page and mark it again."
+    )
 
 
 def _typed_frame(line: str, text: str, category: str) -> list[float]:
@@ -154,10 +167,14 @@ def _place(line: str, text: str, category: str) -> tuple[int, int]:
     if number is not None and 0 < number <= len(places):
         return places[number - 1]
     if not places or number is not None:
-        raise UserError(t("this passage does not stand in the answer: {line}", line[:60]), where=category, fix="Copy it as it is.")
+        raise UserError(
+            t("this passage does not stand in the answer: {line}", line[:60]), where=category, fix="Copy it as it is."
+        )
     if len(places) > 1:
         fix = "Add which one you mean, such as #2, or copy more of the text around it."
-        raise UserError(t("this passage stands in the answer more than once: {line}", line[:60]), where=category, fix=fix)
+        raise UserError(
+            t("this passage stands in the answer more than once: {line}", line[:60]), where=category, fix=fix
+        )
     return places[0]
 
 
@@ -207,7 +224,9 @@ KINDS = {
     for kind in (
         Kind("pair", (2, 2), _pair, {"strength": True, "informative": False, **_BESIDES}),
         Kind("rank", (2, 9), _rank, _BESIDES),
-        Kind("rate", (1, 9), _rate, {"scale": 5, "attributes": ["helpful", "honest", "harmless"], "labels": [], **_ANY}),
+        Kind(
+            "rate", (1, 9), _rate, {"scale": 5, "attributes": ["helpful", "honest", "harmless"], "labels": [], **_ANY}
+        ),
         Kind("steps", (1, 1), _steps, _ANY),
         Kind("spans", (1, 1), _spans, {"categories": ["irrelevant", "wrong", "incomplete"], **_ANY}),
         Kind("write", (0, 0), _write, _ANY),
@@ -225,7 +244,9 @@ def check_options(kind: str, options: Mapping[str, Any]) -> None:
     known = kind_of(kind).options
     if odd := options.keys() - known.keys():
         raise UserError(
-            t("a task of kind {kind} has no option {name!r}", kind, min(odd)), where=min(odd), fix=t("It has {known}.", ", ".join(known))
+            t("a task of kind {kind} has no option {name!r}", kind, min(odd)),
+            where=min(odd),
+            fix=t("It has {known}.", ", ".join(known)),
         )
     if not 2 <= options.get("scale", 2) <= LARGEST_SCALE:
         raise UserError(t("a scale has 2 to {most} points", LARGEST_SCALE), where="scale")
@@ -233,9 +254,17 @@ def check_options(kind: str, options: Mapping[str, Any]) -> None:
         names = options.get(option, ["one"])
         if known.get(option) == names == []:
             continue
-        if not 1 <= len(names) <= MOST_NAMES or len({*names}) < len(names) or not all(0 < len(name) <= LONGEST_NAME for name in names):
+        if (
+            not 1 <= len(names) <= MOST_NAMES
+            or len({*names}) < len(names)
+            or not all(0 < len(name) <= LONGEST_NAME for name in names)
+        ):
             raise UserError(
-                t("1 to {most} different names are needed, each of at most {longest} characters", MOST_NAMES, LONGEST_NAME),
+                t(
+                    "1 to {most} different names are needed, each of at most {longest} characters",
+                    MOST_NAMES,
+                    LONGEST_NAME,
+                ),
                 where=option,
             )
     if len(options.get("labels", [])) not in (0, 2):
@@ -251,7 +280,9 @@ def kind_of(name: str) -> Kind:
     """The kind of task with this name. Raises UserError where there is none."""
     if name not in KINDS:
         raise UserError(
-            t("there is no kind of task called {name!r}", name), where="task", fix=t("The kinds are {kinds}.", ", ".join(KINDS))
+            t("there is no kind of task called {name!r}", name),
+            where="task",
+            fix=t("The kinds are {kinds}.", ", ".join(KINDS)),
         )
     return KINDS[name]
 
@@ -274,7 +305,11 @@ def preferences(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[int, int,
 def measures(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[str, str, Hashable, float]]:
     """What of a judgement can be compared with another annotator's: what it is about, the attribute, the part of the item, and a number."""
     yield from (("preferences", "", (i, j), outcome) for i, j, outcome in preferences(kind, value))
-    yield from (("ratings", name, n, score) for n, scores in enumerate(value.get("scores", ())) for name, score in scores.items())
+    yield from (
+        ("ratings", name, n, score)
+        for n, scores in enumerate(value.get("scores", ()))
+        for name, score in scores.items()
+    )
     yield from (("steps", "", n, label) for n, label in enumerate(value.get("labels", ())) if label is not None)
     if kind == "spans":
         yield "marked errors", "", 0, float(sum(span.get("weight", 1) for span in value["spans"]))
@@ -294,7 +329,8 @@ def _one_of(form: Form, name: str, choices: Sequence[str]) -> str:
     value = form.get(name, "")
     if value not in choices:
         raise UserError(
-            "nothing is chosen yet" if not value else t("{value!r} is none of {choices}", value, ", ".join(choices)), where=name
+            "nothing is chosen yet" if not value else t("{value!r} is none of {choices}", value, ", ".join(choices)),
+            where=name,
         )
     return value
 
@@ -302,4 +338,7 @@ def _one_of(form: Form, name: str, choices: Sequence[str]) -> str:
 def _whole(text: str, name: str, low: int, high: int) -> int:
     if text.lstrip("-").isdigit() and text.isascii() and low <= int(text) <= high:
         return int(text)
-    raise UserError("a value is missing" if not text else t("{text!r} is not within {low} and {high}", text[:20], low, high), where=name)
+    raise UserError(
+        "a value is missing" if not text else t("{text!r} is not within {low} and {high}", text[:20], low, high),
+        where=name,
+    )

@@ -108,7 +108,9 @@ def documents(project: Path) -> list[Document]:
     found = list[Document]()
     for file in files_in(folder):
         read = as_now(file, file.stat().st_mtime_ns, file.stat().st_size) if not count[file.name] else None
-        problem = UserError(read.what, fix=read.fix).message if isinstance(read, UserError) else ""  # its place is nobody's business
+        problem = (
+            UserError(read.what, fix=read.fix).message if isinstance(read, UserError) else ""
+        )  # its place is nobody's business
         found.append(Document(str(file.relative_to(folder)), count[file.name], problem))
     return found
 
@@ -132,7 +134,9 @@ def keep(project: Path, name: str, content: IO[bytes], instead: str = "") -> Non
         if not new.stat().st_size:
             raise UserError(t("the file is empty: {name}", name))
         if new.stat().st_size > LARGEST:
-            raise UserError(t("the document is larger than {n} MB: {name}", LARGEST >> 20, name), fix="Upload it in parts.")
+            raise UserError(
+                t("the document is larger than {n} MB: {name}", LARGEST >> 20, name), fix="Upload it in parts."
+            )
         if name == NOT_KNOWN:
             say_where_not_known(project, read_text(new))
         else:

@@ -109,7 +109,14 @@ def open_link(
     with exclusive(engine) as connection:
         if set(of_tasks) - set(connection.scalars(select(tasks.c.id))):
             raise UserError("there is no such task", where="tasks", fix="Reload the page.")
-        row = {"name": name, "token": people.hashed(token), "tasks": list(of_tasks), "places": places, "wanted": wanted, "code": code}
+        row = {
+            "name": name,
+            "token": people.hashed(token),
+            "tasks": list(of_tasks),
+            "places": places,
+            "wanted": wanted,
+            "code": code,
+        }
         row |= {"expires": now + 86400 * days, "created": now}
         new = connection.scalar(insert(links).values(row).returning(links.c.id))
         log(connection, by, "made a link", {"link": new})
@@ -134,11 +141,18 @@ def all_links(engine: Engine) -> list[OpenLink]:
             visitors[link].append(Visitor(person, known[person].name, known[person].disabled, done[person, link]))
         return [
             OpenLink(
-                row.id, row.name, tuple(names[task] for task in row.tasks), row.places, row.wanted, row.code, row.expires,
-                _closed(row) is None, tuple(visitors[row.id]),
+                row.id,
+                row.name,
+                tuple(names[task] for task in row.tasks),
+                row.places,
+                row.wanted,
+                row.code,
+                row.expires,
+                _closed(row) is None,
+                tuple(visitors[row.id]),
             )
             for row in connection.execute(select(links).order_by(links.c.id.desc()))
-        ]  # fmt: skip
+        ]
 
 
 def offer(engine: Engine, token: str) -> Row[Any] | None:
@@ -170,7 +184,11 @@ def come(engine: Engine, token: str, name: str, outside_id: str = "", language: 
         if known is None or known.link != link.id:
             person = None if known is None else known.id
             if person is None:
-                values = {"name": _free_name(connection, name, outside_id), "outside_id": outside_id or None, "language": language}
+                values = {
+                    "name": _free_name(connection, name, outside_id),
+                    "outside_id": outside_id or None,
+                    "language": language,
+                }
                 person = people.create_account(connection, role="annotator", **values)
             connection.execute(update(persons).where(persons.c.id == person).values(link=link.id))
             choose_tasks(connection, person, link.tasks)
@@ -192,7 +210,9 @@ def share(engine: Engine, person: int, nothing_left: bool = False) -> Share | No
     were given: skipped none, and passed the test items.
     """
     with engine.connect() as connection:
-        link = connection.execute(select(links).join(persons, persons.c.link == links.c.id).where(persons.c.id == person)).first()
+        link = connection.execute(
+            select(links).join(persons, persons.c.link == links.c.id).where(persons.c.id == person)
+        ).first()
         if link is None:
             return None
         done = _judged(connection, person)[person, link.id]
@@ -203,7 +223,9 @@ def share(engine: Engine, person: int, nothing_left: bool = False) -> Share | No
             complete = connection.scalar(skipped.limit(1)) is None
     is_address = link.code.startswith("https://")
     in_address = dict(parse_qsl(urlsplit(link.code).query)).get("cc", "") if is_address else ""
-    return Share(done, link.wanted, complete, in_address if is_address else link.code, link.code if is_address else "", failed)
+    return Share(
+        done, link.wanted, complete, in_address if is_address else link.code, link.code if is_address else "", failed
+    )
 
 
 def _link(connection: Connection, token: str) -> Row[Any] | None:
@@ -212,9 +234,13 @@ def _link(connection: Connection, token: str) -> Row[Any] | None:
 
 def _admitted(connection: Connection, link: Row[Any], outside_id: str) -> Row[Any] | None:
     """The account of who comes by a link, None for a new one. Raises UserError where they cannot join."""
-    known = connection.execute(select(persons).where(persons.c.outside_id == outside_id)).first() if outside_id else None
+    known = (
+        connection.execute(select(persons).where(persons.c.outside_id == outside_id)).first() if outside_id else None
+    )
     if known is not None and (known.disabled or known.password is not None or known.role != "annotator"):
-        raise UserError("this account is not open to links", where="link", fix="Sign in, or ask whoever sent you the link.")
+        raise UserError(
+            "this account is not open to links", where="link", fix="Sign in, or ask whoever sent you the link."
+        )
     came = {person for person, visits in _visits(connection).items() if any(number == link.id for _, number in visits)}
     reason = _closed(link) or ("everybody who was needed has joined" if len(came) >= link.places else None)
     if reason and (known is None or known.id not in came):
@@ -237,14 +263,18 @@ def _free_name(connection: Connection, name: str, outside_id: str) -> str:
     taken = set(connection.scalars(select(persons.c.name).where(persons.c.name.startswith(wanted, autoescape=True))))
     if wanted in taken and not outside_id:
         raise UserError(
-            "somebody else has this name", where="name", fix="Choose another. To go on with your own work, use the same browser."
+            "somebody else has this name",
+            where="name",
+            fix="Choose another. To go on with your own work, use the same browser.",
         )
     return next(one for n in range(1, len(taken) + 2) if (one := wanted if n == 1 else f"{wanted} {n}") not in taken)
 
 
 def _visits(connection: Connection, person: int | None = None) -> dict[int, list[tuple[float, int]]]:
     """By person: when they came by which link, the first visit first."""
-    came = select(events.c.person, events.c.created, events.c.details).where(events.c.what == CAME).order_by(events.c.id)
+    came = (
+        select(events.c.person, events.c.created, events.c.details).where(events.c.what == CAME).order_by(events.c.id)
+    )
     visits = defaultdict(list)
     for row in connection.execute(came if person is None else came.where(events.c.person == person)):
         visits[row.person].append((row.created, row.details["link"]))

@@ -78,7 +78,9 @@ def duels(comparisons: Sequence[ModelComparison], order: Sequence[str]) -> list[
     by_pair: dict[tuple[str, str], list[ModelComparison]] = defaultdict(list)
     for one in comparisons:
         first, second = sorted((one.first, one.second), key=place.__getitem__)
-        by_pair[first, second].append(one if one.first == first else replace(one, outcome=1 - one.outcome, gap=-one.gap))
+        by_pair[first, second].append(
+            one if one.first == first else replace(one, outcome=1 - one.outcome, gap=-one.gap)
+        )
     made = []
     for (first, second), said in sorted(by_pair.items(), key=lambda row: (place[row[0][0]], place[row[0][1]])):
         outcomes, prompts = [one.outcome for one in said], [one.prompt for one in said]
@@ -178,7 +180,10 @@ def means(judgements: Sequence[Judgement]) -> list[Mean]:
         estimates = mean_scores(values, models, annotators, [asked[item] for item in judged], sign)
         count = Counter(model for model, _, _ in {row[1:] for row in rows})
         best = sorted(estimates, key=lambda model: -sign * estimates[model].value)
-        made += [Mean(about, attribute, model, *estimates[model][:3], count[model], estimates[model].is_best) for model in best]
+        made += [
+            Mean(about, attribute, model, *estimates[model][:3], count[model], estimates[model].is_best)
+            for model in best
+        ]
     return made
 
 
@@ -235,7 +240,10 @@ def unnamed(engine: Engine, task: int | None = None) -> list[Unnamed]:
     beginning = select(func.substr(responses.c.text, 1, 100)).order_by(responses.c.number)
     with engine.connect() as connection:
         found = connection.execute(query).all()
-        return [Unnamed(row.id, row.name, connection.scalars(beginning.where(responses.c.item == row.first)).all()) for row in found]
+        return [
+            Unnamed(row.id, row.name, connection.scalars(beginning.where(responses.c.item == row.first)).all())
+            for row in found
+        ]
 
 
 def set_models(engine: Engine, task: int, names: Sequence[str], by: int | None) -> None:
@@ -316,7 +324,9 @@ def comments(engine: Engine) -> dict[str, list[str]]:
 
 def answers_in(engine: Engine, task: int) -> set[tuple[str, str]]:
     """The answers in a task, each behind the `key_of` its question."""
-    there = select(items.c.prompt, responses.c.text).join(responses).where(items.c.task == task, items.c.removed.is_(None))
+    there = (
+        select(items.c.prompt, responses.c.text).join(responses).where(items.c.task == task, items.c.removed.is_(None))
+    )
     with engine.connect() as connection:
         return {(key_of(prompt), text) for prompt, text in connection.execute(there)}
 
@@ -329,5 +339,9 @@ def has_facts(prompt: Any) -> bool:
 def key_of(prompt: Any) -> str:
     """What a text and turns with `role` and `content` have in common if they ask the same."""
     told = lambda turn: {FACTS: turn[FACTS]} if FACTS in turn else {}
-    turns = prompt if isinstance(prompt, str) else tuple(Message(turn["role"], turn["content"], told(turn)) for turn in prompt)
+    turns = (
+        prompt
+        if isinstance(prompt, str)
+        else tuple(Message(turn["role"], turn["content"], told(turn)) for turn in prompt)
+    )
     return prompt_key(Example(turns, ()))

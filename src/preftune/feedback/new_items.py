@@ -19,7 +19,13 @@ from preftune.language import t
 
 
 def add_task(
-    engine: Engine, name: str, kind: str, *, overlap: int = 1, options: Mapping[str, Any] | None = None, guideline: str = ""
+    engine: Engine,
+    name: str,
+    kind: str,
+    *,
+    overlap: int = 1,
+    options: Mapping[str, Any] | None = None,
+    guideline: str = "",
 ) -> int:
     """Create a task, or return the one of this name as it is: `tasks.extend` changes it, and checks the options.
 
@@ -30,16 +36,26 @@ def add_task(
     return task
 
 
-def insert_task(connection: Connection, name: str, kind: str, overlap: int, options: Mapping[str, Any], guideline: str) -> tuple[int, bool]:
+def insert_task(
+    connection: Connection, name: str, kind: str, overlap: int, options: Mapping[str, Any], guideline: str
+) -> tuple[int, bool]:
     """`add_task` as a part of a larger transaction; also returns whether the task is new."""
     deleted = update(tasks).where(tasks.c.name == name, tasks.c.removed.is_not(None))  # its name is free
     connection.execute(deleted.values(name=tasks.c.name + f" ({time.strftime('%Y-%m-%d %H:%M:%S')})"))
     present = connection.execute(select(tasks).where(tasks.c.name == name)).first()
     if present is not None:
         if present.kind != kind:
-            raise UserError(t("the task exists and is of kind {kind}", present.kind), where=name, fix="Choose another name.")
+            raise UserError(
+                t("the task exists and is of kind {kind}", present.kind), where=name, fix="Choose another name."
+            )
         return int(present.id), False
-    row = {"name": name, "kind": kind, "overlap": overlap, "options": {**kind_of(kind).options, **options}, "created": time.time()}
+    row = {
+        "name": name,
+        "kind": kind,
+        "overlap": overlap,
+        "options": {**kind_of(kind).options, **options},
+        "created": time.time(),
+    }
     task = connection.execute(insert(tasks).values(row).returning(tasks.c.id)).scalar_one()
     connection.execute(insert(guidelines).values(task=task, text=guideline, created=time.time()))
     return int(task), True
@@ -95,7 +111,10 @@ def insert_items(connection: Connection, task: int, new_items: Iterable[Item]) -
             raise UserError(what, where=t("record {number}", count))
         by_digest.setdefault(digest(item), item)
     digests = list(by_digest)
-    new = sum(_insert(connection, task, {key: by_digest[key] for key in digests[at : at + 500]}) for at in range(0, len(digests), 500))
+    new = sum(
+        _insert(connection, task, {key: by_digest[key] for key in digests[at : at + 500]})
+        for at in range(0, len(digests), 500)
+    )
     return new, count - new
 
 
@@ -116,7 +135,10 @@ def _insert(connection: Connection, task: int, by_digest: Mapping[str, Item]) ->
     if texts:
         connection.execute(insert(responses), texts)
     there = and_(items.c.task == task, items.c.digest.in_(by_digest.keys() - added.keys()))
-    gone, stay = connection.execute(select(items.c.id, items.c.digest).where(there, items.c.removed.is_not(None))).all(), set[int]()
+    gone, stay = (
+        connection.execute(select(items.c.id, items.c.digest).where(there, items.c.removed.is_not(None))).all(),
+        set[int](),
+    )
     if gone:
         stay = deleted_alone(connection)
     deleted = [row.digest for row in gone if row.id not in stay]

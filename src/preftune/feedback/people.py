@@ -79,7 +79,13 @@ class Invitation(NamedTuple):
 
 
 def invite_all(
-    engine: Engine, names: Iterable[str], role: Role, by: int | None = None, *, of_tasks: Sequence[int] = (), days: float = INVITED_DAYS
+    engine: Engine,
+    names: Iterable[str],
+    role: Role,
+    by: int | None = None,
+    *,
+    of_tasks: Sequence[int] = (),
+    days: float = INVITED_DAYS,
 ) -> list[Invitation]:
     """Create accounts, and an invitation for each that works once. `of_tasks` are the tasks that they do; all unless given.
 
@@ -128,10 +134,14 @@ def invite_first(engine: Engine) -> str:
     """The invitation of the first administrator. Nobody else's account becomes theirs, also where it is called `admin`."""
     with engine.connect() as connection:
         names = set(connection.scalars(select(persons.c.name)))
-        waiting = connection.scalar(select(persons.c.id).where(persons.c.role == "admin", ~persons.c.disabled).order_by(persons.c.id))
+        waiting = connection.scalar(
+            select(persons.c.id).where(persons.c.role == "admin", ~persons.c.disabled).order_by(persons.c.id)
+        )
     if waiting is not None:
         return invite_again(engine, waiting).token
-    return invite(engine, next(name for n in count(1) if (name := "admin" if n == 1 else f"admin {n}") not in names), "admin")
+    return invite(
+        engine, next(name for n in count(1) if (name := "admin" if n == 1 else f"admin {n}") not in names), "admin"
+    )
 
 
 def _is_taken(connection: Connection, name: str) -> bool:
@@ -166,7 +176,9 @@ def _account_invited(connection: Connection, token: str) -> Any:
 def accept(engine: Engine, token: str, name: str, password: str, language: str | None = None) -> str:
     """Use an invitation: set the name and the password, end all sessions of before, and return the token of a new one."""
     _check_length(password)
-    new = _hasher.hash(password) if invitation(engine, token) is not None else None  # slow on purpose, so not while others wait
+    new = (
+        _hasher.hash(password) if invitation(engine, token) is not None else None
+    )  # slow on purpose, so not while others wait
     with exclusive(engine) as connection:
         row = _account_invited(connection, token)
         if row is None or new is None:
@@ -174,7 +186,9 @@ def accept(engine: Engine, token: str, name: str, password: str, language: str |
         name = name.strip() or row.name
         if name != row.name and _is_taken(connection, name):
             raise UserError("somebody else has this name", where="name", fix="Choose another.")
-        values = {"name": name, "password": new, "invitation": None, "invited_until": None} | ({"language": language} if language else {})
+        values = {"name": name, "password": new, "invitation": None, "invited_until": None} | (
+            {"language": language} if language else {}
+        )
         connection.execute(update(persons).where(persons.c.id == row.id).values(values))
         connection.execute(delete(sessions).where(sessions.c.person == row.id))
         log(connection, row.id, "joined", {})
@@ -190,7 +204,9 @@ def enter(engine: Engine, token: str, language: str) -> str:
     with exclusive(engine) as connection:
         row = _account_invited(connection, token)
         if row is None or row.role not in JUDGES:
-            raise UserError("this link does not open here", where="invitation", fix="Ask whoever sent it to you for a new one.")
+            raise UserError(
+                "this link does not open here", where="invitation", fix="Ask whoever sent it to you for a new one."
+            )
         if row.id not in set(connection.scalars(_entered())):
             connection.execute(update(persons).where(persons.c.id == row.id).values(language=language))
             log(connection, row.id, ENTERED, {})
@@ -212,7 +228,9 @@ def has_password(engine: Engine, person: int) -> bool:
     return _password_of(engine, person) is not None
 
 
-def change_password(engine: Engine, person: int, old: str, new: str, session: str, others: Iterable[Engine] = ()) -> None:
+def change_password(
+    engine: Engine, person: int, old: str, new: str, session: str, others: Iterable[Engine] = ()
+) -> None:
     """Choose a new password, also in the `others` that have the same account. Everywhere else than in this session the person is signed
     out. Raises UserError where the old one is wrong.
     """
@@ -222,14 +240,18 @@ def change_password(engine: Engine, person: int, old: str, new: str, session: st
         _hasher.verify(known or _nobody(), old)
     except VerificationError:
         raise UserError(
-            "this is not your present password", where="password", fix="If you forgot it, ask an administrator for a new link."
+            "this is not your present password",
+            where="password",
+            fix="If you forgot it, ask an administrator for a new link.",
         ) from None
     changed = _hasher.hash(new)
     for one in (engine, *others):
         with exclusive(one) as connection:
             same = update(persons).where(persons.c.password == known).values(password=changed).returning(persons.c.id)
             for account in connection.scalars(same).all():
-                connection.execute(delete(sessions).where(sessions.c.person == account, sessions.c.token.not_in(_hashes(session))))
+                connection.execute(
+                    delete(sessions).where(sessions.c.person == account, sessions.c.token.not_in(_hashes(session)))
+                )
                 log(connection, account, "changed the password", {})
 
 
@@ -245,12 +267,16 @@ def open_as(engine: Engine, other: Engine, person: int, *, begin: bool = False) 
     With `begin` it becomes that of the administrator, if the project has none.
     """
     with other.connect() as connection:
-        row = connection.execute(select(persons.c.name, persons.c.password, persons.c.language).where(persons.c.id == person)).one()
+        row = connection.execute(
+            select(persons.c.name, persons.c.password, persons.c.language).where(persons.c.id == person)
+        ).one()
     if row.password is None:
         return None
     with exclusive(engine) as connection:
         same = connection.scalar(select(persons.c.id).where(persons.c.password == row.password, ~persons.c.disabled))
-        nobody = connection.scalar(select(persons.c.id).where(ADMINISTERS)) is None and not _is_taken(connection, row.name)
+        nobody = connection.scalar(select(persons.c.id).where(ADMINISTERS)) is None and not _is_taken(
+            connection, row.name
+        )
         if same is None and begin and nobody:
             same = create_account(connection, role="admin", **row._mapping)
             log(connection, same, "joined", {})
@@ -325,7 +351,9 @@ def set_disabled(engine: Engine, person: int, disabled: bool, by: int | None) ->
     """
     with exclusive(engine) as connection:
         if disabled and _is_only_admin(connection, person):
-            raise UserError("the only administrator cannot be withdrawn", where="people", fix="Invite another administrator first.")
+            raise UserError(
+                "the only administrator cannot be withdrawn", where="people", fix="Invite another administrator first."
+            )
         connection.execute(update(persons).where(persons.c.id == person).values(disabled=disabled))
         connection.execute(delete(sessions).where(sessions.c.person == person))
         set_counted(connection, person, not disabled)
@@ -340,11 +368,17 @@ def set_role(engine: Engine, person: int, role: Role, by: int | None) -> None:
     """Change what somebody may do. Raises UserError for the only administrator."""
     with exclusive(engine) as connection:
         if role != "admin" and _is_only_admin(connection, person):
-            raise UserError("the only administrator keeps this role", where="people", fix="Invite another administrator first.")
+            raise UserError(
+                "the only administrator keeps this role", where="people", fix="Invite another administrator first."
+            )
         changed = update(persons).where(persons.c.id == person, persons.c.role != role).values(role=role)
         if connection.execute(changed).rowcount:
-            if role not in JUDGES and person in set(connection.scalars(_entered())):  # others in the network may have read the link
-                connection.execute(update(persons).where(persons.c.id == person).values(invitation=None, invited_until=None))
+            if role not in JUDGES and person in set(
+                connection.scalars(_entered())
+            ):  # others in the network may have read the link
+                connection.execute(
+                    update(persons).where(persons.c.id == person).values(invitation=None, invited_until=None)
+                )
                 connection.execute(delete(sessions).where(sessions.c.person == person))
             log(connection, by, "changed a role", {"person": person, "role": role})
 
@@ -396,7 +430,12 @@ def user_of_token(engine: Engine, token: str) -> Person | None:
     """As whom a program asks; None where the token was revoked, or its maker is no administrator any more."""
     now = time.time()
     query = select(persons, tokens.c.id.label("token"), tokens.c.used).join(tokens, tokens.c.person == persons.c.id)
-    valid = (tokens.c.token == hashed(token), tokens.c.revoked.is_(None), persons.c.role == "admin", ~persons.c.disabled)
+    valid = (
+        tokens.c.token == hashed(token),
+        tokens.c.revoked.is_(None),
+        persons.c.role == "admin",
+        ~persons.c.disabled,
+    )
     with engine.connect() as connection:
         row = connection.execute(query.where(*valid)).first()
     if row is None:
@@ -418,9 +457,15 @@ def revoke_token(engine: Engine, token: int, by: int | None) -> None:
 
 def all_tokens(engine: Engine) -> list[Token]:
     """Every token, the newest first."""
-    query = select(tokens, persons.c.name.label("maker")).join(persons, persons.c.id == tokens.c.person).order_by(tokens.c.id.desc())
+    query = (
+        select(tokens, persons.c.name.label("maker"))
+        .join(persons, persons.c.id == tokens.c.person)
+        .order_by(tokens.c.id.desc())
+    )
     with engine.connect() as connection:
-        return [Token(row.id, row.name, row.maker, row.created, row.used, row.revoked) for row in connection.execute(query)]
+        return [
+            Token(row.id, row.name, row.maker, row.created, row.used, row.revoked) for row in connection.execute(query)
+        ]
 
 
 def first_admin(engine: Engine) -> int | None:
@@ -454,7 +499,10 @@ def team(engine: Engine) -> tuple[int, int]:
     """How many people judge for the project, besides its administrators: those who joined, and those whose invitation waits."""
     who = (~persons.c.disabled, persons.c.role.in_(JUDGES))
     has_joined = persons.c.password.is_not(None) | persons.c.id.in_(_entered())
-    joined, waiting = func.count().filter(has_joined), func.count().filter(~has_joined, persons.c.invitation.is_not(None))
+    joined, waiting = (
+        func.count().filter(has_joined),
+        func.count().filter(~has_joined, persons.c.invitation.is_not(None)),
+    )
     with engine.connect() as connection:
         found = connection.execute(select(joined, waiting).where(*who)).one()
     return found[0], found[1]
@@ -476,9 +524,17 @@ def members(engine: Engine) -> list[Member]:
             seconds[person].append(taken)
         return [
             Member(
-                row.id, row.name, row.role, row.disabled, row.invitation is not None, row.done, row.skipped,
-                statistics.median(seconds[row.id]) if seconds[row.id] else None, row.invited_until, row.link,
+                row.id,
+                row.name,
+                row.role,
+                row.disabled,
+                row.invitation is not None,
+                row.done,
+                row.skipped,
+                statistics.median(seconds[row.id]) if seconds[row.id] else None,
+                row.invited_until,
+                row.link,
                 row.id in entered and row.password is None,
             )
             for row in connection.execute(query)
-        ]  # fmt: skip
+        ]

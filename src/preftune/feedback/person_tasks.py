@@ -51,7 +51,9 @@ def tasks_of(connection: Connection, person: int) -> Sequence[Row[Any]]:
 def task_names(engine: Engine) -> dict[int, str]:
     """The tasks that people can be given, by id."""
     with engine.connect() as connection:
-        rows = connection.execute(select(tasks.c.id, tasks.c.name).where(tasks.c.removed.is_(None)).order_by(tasks.c.id))
+        rows = connection.execute(
+            select(tasks.c.id, tasks.c.name).where(tasks.c.removed.is_(None)).order_by(tasks.c.id)
+        )
         return {row.id: row.name for row in rows}
 
 
@@ -115,7 +117,11 @@ def tested(connection: Connection, person: int) -> TestedTasks:
     again = (connection.scalar(judged) or 0) % EVERY == EVERY - 1
     passed = set(connection.scalars(select(admitted.c.task).where(admitted.c.person == person)))
     shares = {task: mine.get((person, task), []) for task in sizes}
-    begins = {task for task, size in sizes.items() if is_open(shares[task], size) and (task not in passed or len(shares[task]) < QUIZ)}
+    begins = {
+        task
+        for task, size in sizes.items()
+        if is_open(shares[task], size) and (task not in passed or len(shares[task]) < QUIZ)
+    }
     wanted = {task for task, size in sizes.items() if again and len(shares[task]) < size}
     closed = {task for task, size in sizes.items() if task not in passed and fails(shares[task], size)}
     return TestedTasks(begins, begins | wanted, closed)
@@ -123,7 +129,9 @@ def tested(connection: Connection, person: int) -> TestedTasks:
 
 def quiz_sizes(connection: Connection) -> dict[int, int]:
     """The number of gold items that test annotators, in each task that has some. One that the researcher calls a tie tests nobody."""
-    rows = connection.execute(select(items.c.task, tasks.c.kind, items.c.gold).join(tasks).where(GOLD, items.c.removed.is_(None)))
+    rows = connection.execute(
+        select(items.c.task, tasks.c.kind, items.c.gold).join(tasks).where(GOLD, items.c.removed.is_(None))
+    )
     return Counter(row.task for row in rows if any(outcome != 0.5 for *_, outcome in preferences(row.kind, row.gold)))
 
 
@@ -139,7 +147,9 @@ def fails(shares: Sequence[float], size: int) -> bool:
 
 def is_open(shares: Sequence[float], size: int) -> bool:
     """Whether somebody needs more gold items: they agree less than they should, and it may be bad luck."""
-    return len(shares) < min(QUIZ, size) or (len(shares) < size and float(np.mean(shares)) < PASS and not fails(shares, size))
+    return len(shares) < min(QUIZ, size) or (
+        len(shares) < size and float(np.mean(shares)) < PASS and not fails(shares, size)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +169,11 @@ def stopped(engine: Engine) -> list[StoppedAnnotator]:
     with engine.connect() as connection:
         sizes = quiz_sizes(connection)
         passed = set(connection.execute(select(admitted.c.person, admitted.c.task)).all())
-        failed = {key: shares for key, shares in standings(connection).items() if key not in passed and fails(shares, sizes[key[1]])}
+        failed = {
+            key: shares
+            for key, shares in standings(connection).items()
+            if key not in passed and fails(shares, sizes[key[1]])
+        }
         names = dict(connection.execute(select(persons.c.id, persons.c.name)).all())
         task_names = dict(connection.execute(select(tasks.c.id, tasks.c.name)).all())
     return [

@@ -69,7 +69,9 @@ def as_webp(content: bytes) -> bytes:
             if pixels > MOST_PIXELS:
                 raise RowError("large_picture", f"{opened.width}x{opened.height}")
             scale = min(1.0, math.sqrt(MOST_KEPT / pixels))
-            opened.draft("RGB", (math.ceil(opened.width * scale), math.ceil(opened.height * scale)))  # a JPEG is decoded in this size
+            opened.draft(
+                "RGB", (math.ceil(opened.width * scale), math.ceil(opened.height * scale))
+            )  # a JPEG is decoded in this size
             profile = opened.info.get("icc_profile")
             image = ImageOps.exif_transpose(opened)
             if image.mode.startswith("I"):  # 16 bits of grey
@@ -79,7 +81,9 @@ def as_webp(content: bytes) -> bytes:
             image = image.convert("RGB")
         scale = min(1.0, math.sqrt(MOST_KEPT / (image.width * image.height)))
         if scale < 1:
-            image = image.resize((max(1, round(image.width * scale)), max(1, round(image.height * scale))), Image.Resampling.LANCZOS)
+            image = image.resize(
+                (max(1, round(image.width * scale)), max(1, round(image.height * scale))), Image.Resampling.LANCZOS
+            )
         made = io.BytesIO()
         sharp = image.width * image.height <= SHARP
         image.save(made, format="webp", lossless=sharp, quality=QUALITY, method=2, icc_profile=profile)
@@ -159,7 +163,9 @@ def _decoded(address: str) -> bytes:
 
 def _with_names(value: Any, names: Mapping[str, str]) -> Any:
     if isinstance(value, str):
-        return names.get(value) or (_MARKDOWN.sub(lambda match: names.get(match[0], match[0]), value) if "![" in value else value)
+        return names.get(value) or (
+            _MARKDOWN.sub(lambda match: names.get(match[0], match[0]), value) if "![" in value else value
+        )
     if isinstance(value, Mapping):
         return {name: _with_names(inner, names) for name, inner in value.items()}
     return [_with_names(inner, names) for inner in value] if isinstance(value, list) else value
@@ -167,7 +173,9 @@ def _with_names(value: Any, names: Mapping[str, str]) -> Any:
 
 def without_unseen(data: Dataset, problems: Mapping[str, str]) -> Dataset:
     """The records without those whose question, or all of whose answers, should have pictures that cannot be shown."""
-    return data.without([_unseen(shown(example), [one.text for one in example.responses], problems) for example in data.examples])
+    return data.without(
+        [_unseen(shown(example), [one.text for one in example.responses], problems) for example in data.examples]
+    )
 
 
 def is_unseen(item: Item, problems: Mapping[str, str]) -> str | None:
@@ -239,7 +247,11 @@ def among(files: Mapping[str, Path]) -> Find:
 
 def _endings(name: str) -> list[str]:
     """A name with all its folders, then without the first, and so on: `a/b.png`, `b.png`. Systems write the same name in several ways."""
-    parts = [part for part in unicodedata.normalize("NFC", name).casefold().replace("\\", "/").split("/") if part not in ("", ".", "..")]
+    parts = [
+        part
+        for part in unicodedata.normalize("NFC", name).casefold().replace("\\", "/").split("/")
+        if part not in ("", ".", "..")
+    ]
     return ["/".join(parts[at:]) for at in range(len(parts))]
 
 
@@ -254,8 +266,16 @@ def from_cells(rows: Iterable[SourceRow], path: Path, sheet: str | None, heading
                 names = [name or unnamed(place) for place, name in enumerate(top_of(path, title, heading)[1].names, 1)]
         if found and isinstance(row, Mapping):
             line = int(where.rpartition(":")[2])
-            here = {names[column]: content for (at, column), content in found.items() if at == line and column < len(names)}
-            row = {**row, **{name: f"data:image/any;base64,{base64.b64encode(content).decode()}" for name, content in here.items()}}
+            here = {
+                names[column]: content for (at, column), content in found.items() if at == line and column < len(names)
+            }
+            row = {
+                **row,
+                **{
+                    name: f"data:image/any;base64,{base64.b64encode(content).decode()}"
+                    for name, content in here.items()
+                },
+            }
         yield SourceRow(where, row)
 
 
@@ -322,7 +342,13 @@ def as_table(names: Sequence[str]) -> str:
 def _written(rows: dict[str, dict[str, str]], columns: Sequence[str], are_models: bool) -> str:
     text = io.StringIO()
     table, letters = csv.writer(text), LETTERS[: len(columns)]
-    table.writerow(["prompt", *(f"response_{letter}" for letter in letters), *(f"model_{letter}" for letter in letters if are_models)])
+    table.writerow(
+        [
+            "prompt",
+            *(f"response_{letter}" for letter in letters),
+            *(f"model_{letter}" for letter in letters if are_models),
+        ]
+    )
     for stem, row in rows.items():
         question = " ".join(re.split(r"[\s_]+", PurePosixPath(stem).name))
         table.writerow([question, *(row.get(column, "") for column in columns), *(columns if are_models else ())])

@@ -53,7 +53,10 @@ def task_progress(engine: Engine) -> list[TaskProgress]:
         .order_by(tasks.c.id)
     )
     with engine.connect() as connection:
-        return [TaskProgress(row.id, row.name, row.kind, row.items, row.overlap, int(row.done)) for row in connection.execute(query)]
+        return [
+            TaskProgress(row.id, row.name, row.kind, row.items, row.overlap, int(row.done))
+            for row in connection.execute(query)
+        ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +94,9 @@ class Pace:
 def pace(engine: Engine, now: float | None = None) -> Pace:
     """Who judged how much, and when."""
     now = time.time() if now is None else now
-    quarter = cast(assignments.c.expires, BigInteger) // QUARTER  # when the item was judged first: a change is no further work
+    quarter = (
+        cast(assignments.c.expires, BigInteger) // QUARTER
+    )  # when the item was judged first: a change is no further work
     made_here = [~judgements.c.key.startswith(prefix) for prefix in IMPORTED]
     query = (
         select(persons.c.name, quarter, func.count(), func.count().filter(IS_VOTE))
@@ -99,13 +104,23 @@ def pace(engine: Engine, now: float | None = None) -> Pace:
         .where(IS_NEWEST, PRESENT, assignments.c.state != VERDICT, ~persons.c.disabled, *made_here)
         .group_by(persons.c.name, quarter)
     )
-    newest = select(items.c.task, judgements.c.seconds).select_from(SAID).where(IS_NEWEST, PRESENT, judgements.c.seconds > 0, *made_here)
+    newest = (
+        select(items.c.task, judgements.c.seconds)
+        .select_from(SAID)
+        .where(IS_NEWEST, PRESENT, judgements.c.seconds > 0, *made_here)
+    )
     with snapshot(engine).connect() as connection:
         rows = connection.execute(query).all()
         times = defaultdict[int, list[float]](list)
         for task, taken in connection.execute(newest.order_by(judgements.c.id.desc()).limit(NEWEST)):
             times[task].append(taken)
-    by_day, by_person, week, periods, last = Counter[date](), Counter[str](), Counter[str](), Counter[int](), dict[str, int]()
+    by_day, by_person, week, periods, last = (
+        Counter[date](),
+        Counter[str](),
+        Counter[str](),
+        Counter[int](),
+        dict[str, int](),
+    )
     for name, at, count, counted in rows:
         moment, ago = at * QUARTER, int(max(now - at * QUARTER, 0) // DAY)
         by_day[datetime.fromtimestamp(moment).date()] += count
@@ -117,7 +132,10 @@ def pace(engine: Engine, now: float | None = None) -> Pace:
     dates = [today - timedelta(days=ago) for ago in reversed(range(DAYS))]
     return Pace(
         [(one, by_day[one]) for one in dates],
-        [PersonPace(name, count, week[name], datetime.fromtimestamp(last[name])) for name, count in by_person.most_common()],
+        [
+            PersonPace(name, count, week[name], datetime.fromtimestamp(last[name]))
+            for name, count in by_person.most_common()
+        ],
         [periods[ago] for ago in range(min(max(periods, default=0), DAYS))],  # the first of all periods is not whole
         {task: _mean_time(taken) for task, taken in times.items()},
     )

@@ -13,7 +13,21 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import ColumnElement, Connection, Engine, Integer, Row, and_, case, exists, func, literal, or_, select, update
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Engine,
+    Integer,
+    Row,
+    and_,
+    case,
+    exists,
+    func,
+    literal,
+    or_,
+    select,
+    update,
+)
 
 from preftune.feedback.judgements import ASSIGNED, DECIDED, DISPUTED, IS_VOTE, JUDGED, PRESENT, SAID
 from preftune.feedback.kinds import measures
@@ -42,14 +56,18 @@ class Counts:
 
 def judged_by(engine: Engine, person: int) -> Counts:
     """How many items somebody has judged, and how many wait for them."""
-    ended = exists().where(assignments.c.item == items.c.id, assignments.c.person == person, assignments.c.state != "open")
+    ended = exists().where(
+        assignments.c.item == items.c.id, assignments.c.person == person, assignments.c.state != "open"
+    )
     done = select(func.count()).where(assignments.c.person == person, assignments.c.state.in_(JUDGED))
     with engine.connect() as connection:
         closed = tested(connection, person).closed
         left = 0
         for task in tasks_of(connection, person):
             if task.id not in closed:
-                waiting = select(func.count()).where(items.c.task == task.id, items.c.done < task.overlap, WAITING, ~ended)
+                waiting = select(func.count()).where(
+                    items.c.task == task.id, items.c.done < task.overlap, WAITING, ~ended
+                )
                 left += connection.scalar(waiting) or 0
         return Counts(connection.scalar(done) or 0, left, bool(closed))
 
@@ -61,7 +79,9 @@ def first_waiting(connection: Connection, person: int, now: float, task: int | N
     return next((item for item in _candidates(connection, person, now, mine, tests) if item is not None), None)
 
 
-def _candidates(connection: Connection, person: int, now: float, mine: Sequence[Row[Any]], tests: TestedTasks) -> Iterable[int | None]:
+def _candidates(
+    connection: Connection, person: int, now: float, mine: Sequence[Row[Any]], tests: TestedTasks
+) -> Iterable[int | None]:
     """Each query is for one task and one number of judgements: an index gives these items in order, so the first one is found at once in
     a project of any size.
     """
@@ -75,7 +95,9 @@ def _candidates(connection: Connection, person: int, now: float, mine: Sequence[
             yield connection.scalar(first.where(*gold).order_by(None).order_by(put_off, items.c.id))
             if task.id in tests.tested:  # nobody comes past the test by skipping it
                 skipped = (
-                    select(items.c.id).join(assignments).where(*gold, assignments.c.person == person, assignments.c.state == "skipped")
+                    select(items.c.id)
+                    .join(assignments)
+                    .where(*gold, assignments.c.person == person, assignments.c.state == "skipped")
                 )
                 yield connection.scalar(skipped.order_by(assignments.c.expires).limit(1))
     for task in mine:
@@ -84,7 +106,9 @@ def _candidates(connection: Connection, person: int, now: float, mine: Sequence[
             yield connection.scalar(first.where(items.c.task == task.id, items.c.done == done, WAITING, ~put_off, free))
     again = select(items.c.id).select_from(ASSIGNED).order_by(assignments.c.expires).limit(1)
     again = again.where(assignments.c.person == person, assignments.c.state == "open", assignments.c.expires <= now)
-    yield connection.scalar(again.where(assignments.c.reason == LATER, tasks.c.id.in_([one.id for one in mine]), PRESENT, _free(now) > 0))
+    yield connection.scalar(
+        again.where(assignments.c.reason == LATER, tasks.c.id.in_([one.id for one in mine]), PRESENT, _free(now) > 0)
+    )
 
 
 def _reserved(now: float) -> ColumnElement[int]:
@@ -128,7 +152,9 @@ def set_counted(connection: Connection, person: int, counted: bool) -> None:
     connection.execute(update(assignments).where(own, assignments.c.state == before).values(state=after))
     if not counted:
         now = time.time()
-        connection.execute(update(assignments).where(own, assignments.c.state.in_(("open", DISPUTED))).values(expires=now))
+        connection.execute(
+            update(assignments).where(own, assignments.c.state.in_(("open", DISPUTED))).values(expires=now)
+        )
         count_late(connection, judged(after), now)
 
 
@@ -199,5 +225,7 @@ def _compare(connection: Connection, finished: Sequence[Row[Any]]) -> None:
 def drawn(connection: Connection, task: int) -> tuple[int, int] | None:
     """One of the task's items that nobody was given yet, chosen at random, and how many there are; None where there is none."""
     fresh = and_(items.c.task == task, WAITING, ~exists().where(assignments.c.item == items.c.id))
-    found = connection.execute(select(items.c.id, func.count().over()).where(fresh).order_by(func.random()).limit(1)).first()
+    found = connection.execute(
+        select(items.c.id, func.count().over()).where(fresh).order_by(func.random()).limit(1)
+    ).first()
     return None if found is None else (found[0], found[1])

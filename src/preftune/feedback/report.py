@@ -157,7 +157,9 @@ def report(engine: Engine, task: str | None = None) -> ProjectReport:
     checked, differ = defaultdict[str, list[float]](list), set[str]()
     with engine.connect() as connection:
         waiting = tuple(item for item in disputed(connection) if item in of_items)
-        asked = connection.execute(select(tasks).where(tasks.c.name == task if task else tasks.c.removed.is_(None))).all()
+        asked = connection.execute(
+            select(tasks).where(tasks.c.name == task if task else tasks.c.removed.is_(None))
+        ).all()
         names = dict(connection.execute(select(persons.c.id, persons.c.name)).all())
         sizes = quiz_sizes(connection)
         for (person, of_task), shares in standings(connection).items():
@@ -168,14 +170,18 @@ def report(engine: Engine, task: str | None = None) -> ProjectReport:
         [one for one in judged if not one.is_verdict],
         {row.name: row.options.get("scale", 5) for row in asked if row.options.get("attributes")},
     )
-    return replace(report_of(votes, unused, checked, differ), disputes=Disputes(len(judged) - len(votes), len(waiting), waiting))
+    return replace(
+        report_of(votes, unused, checked, differ), disputes=Disputes(len(judged) - len(votes), len(waiting), waiting)
+    )
 
 
 def _by_scale(votes: Sequence[Judgement], scales: Mapping[str, int]) -> Sequence[Judgement]:
     """The votes with the scale in the names of what was rated, where tasks have several: 4 of 5 points and 4 of 10 have no mean."""
     if len(set(scales.values())) < 2:
         return votes
-    named = lambda one: [{f"{name} (1-{scales[one.task]})": value for name, value in scores.items()} for scores in one.value["scores"]]
+    named = lambda one: [
+        {f"{name} (1-{scales[one.task]})": value for name, value in scores.items()} for scores in one.value["scores"]
+    ]
     return [one._replace(value={**one.value, "scores": named(one)}) if "scores" in one.value else one for one in votes]
 
 
@@ -196,11 +202,16 @@ def report_of(
     if any(None in one.models for one in votes):
         notes.append(UNNAMED)
     return ProjectReport(
-        **vars(_counted(ranking(fought), judged)), judgements=len(votes), unused=dict(unused), notes=tuple(notes), means=means(votes),
-        agreements=[_agreement(*key, shared, asked) for key, shared in said.items()], contradictions=_contradictions(said),
+        **vars(_counted(ranking(fought), judged)),
+        judgements=len(votes),
+        unused=dict(unused),
+        notes=tuple(notes),
+        means=means(votes),
+        agreements=[_agreement(*key, shared, asked) for key, shared in said.items()],
+        contradictions=_contradictions(said),
         annotators=_annotators(votes, checked or {}, differ),
         groups=[_counted(ranking(one), judged) for one in apart] if len(apart) > 1 else (),
-    )  # fmt: skip
+    )
 
 
 def _counted(found: Ranking, judged: Mapping[str | None, int]) -> Ranking:
@@ -231,12 +242,20 @@ def _contradictions(said: Said) -> list[Contradictions]:
                     items[pair].add(item)
                     if abs(given[pair[0]] - given[pair[1]]) >= APART[about]:
                         contradicted[pair].add(item)
-    found = [Contradictions(*pair, len(shared), len(contradicted[pair])) for pair, shared in items.items() if len(shared) >= SHARED]
+    found = [
+        Contradictions(*pair, len(shared), len(contradicted[pair]))
+        for pair, shared in items.items()
+        if len(shared) >= SHARED
+    ]
     return sorted(found, key=lambda one: (-one.share, -one.items, one.first, one.second))[:50]
 
 
 def _agreement(
-    about: str, attribute: str, shared: Mapping[tuple[int, Hashable], Mapping[str, float]], asked: Mapping[int, Hashable], seed: int = 0
+    about: str,
+    attribute: str,
+    shared: Mapping[tuple[int, Hashable], Mapping[str, float]],
+    asked: Mapping[int, Hashable],
+    seed: int = 0,
 ) -> AnnotatorAgreement:
     """Agreement on parts of items with their values by annotator, with a bootstrap interval over the questions that the items ask."""
     names = {name: at for at, name in enumerate(sorted({name for given in shared.values() for name in given}))}
@@ -265,7 +284,9 @@ def _interval(resampled: Floats, questions: int) -> tuple[float, float]:
     from preftune.statistics import expanded_percentiles  # slow to import
 
     defined = resampled[np.isfinite(resampled)]
-    return expanded_percentiles(defined, questions, 0.95) if defined.size and np.ptp(defined) > 1e-9 else (np.nan, np.nan)
+    return (
+        expanded_percentiles(defined, questions, 0.95) if defined.size and np.ptp(defined) > 1e-9 else (np.nan, np.nan)
+    )
 
 
 def _resampled(each: Floats, rng: np.random.Generator) -> Floats:
@@ -275,7 +296,9 @@ def _resampled(each: Floats, rng: np.random.Generator) -> Floats:
     return sums
 
 
-def _annotators(votes: Sequence[Judgement], checked: Mapping[str, Sequence[float]], differ: Set[str]) -> list[Annotator]:
+def _annotators(
+    votes: Sequence[Judgement], checked: Mapping[str, Sequence[float]], differ: Set[str]
+) -> list[Annotator]:
     agreed, paces = with_majority(votes), _paces(votes)
     reliability = reliabilities(agreed)
     by_name: dict[str, list[Judgement]] = defaultdict(list)
@@ -290,7 +313,9 @@ def _annotators(votes: Sequence[Judgement], checked: Mapping[str, Sequence[float
             flags.append("much faster than the others")
         if len(agreed.get(name, ())) >= 10 and reliability[name] < 0.2:
             flags.append("rarely agrees with the others")
-        places = Counter(one.shown.index(one.value["winner"]) for one in mine if one.shown and one.value.get("winner") is not None)
+        places = Counter(
+            one.shown.index(one.value["winner"]) for one in mine if one.shown and one.value.get("winner") is not None
+        )
         if sum(places.values()) >= 20 and max(places.values()) > 0.85 * sum(places.values()):
             flags.append("nearly always chooses the same side")
         researcher = float(np.mean(checked[name])) if checked.get(name) else None
@@ -331,7 +356,9 @@ def state_of(engine: Engine) -> str:
         parts: list[object] = [
             __version__,
             connection.execute(select(func.max(judgements.c.id))).all(),
-            connection.execute(select(func.sum(items.c.done), func.count(items.c.removed), func.sum(items.c.removed))).all(),
+            connection.execute(
+                select(func.sum(items.c.done), func.count(items.c.removed), func.sum(items.c.removed))
+            ).all(),
             connection.execute(
                 select(tasks.c.id, tasks.c.name, tasks.c.overlap, tasks.c.options, tasks.c.removed).order_by(tasks.c.id)
             ).all(),
@@ -354,7 +381,9 @@ def compute(engine: Engine) -> Results:
     """Compute the results and keep them."""
     copy = snapshot(engine)
     with copy.connect() as connection:
-        found = connection.execute(select(tasks.c.id, tasks.c.name).select_from(SAID).where(COUNTS).distinct().order_by(tasks.c.id)).all()
+        found = connection.execute(
+            select(tasks.c.id, tasks.c.name).select_from(SAID).where(COUNTS).distinct().order_by(tasks.c.id)
+        ).all()
     by_task = {task: report(copy, name) for task, name in found} if len(found) > 1 else {}
     results = Results(time.time(), state_of(copy), report(copy), by_task)
     if copy is not engine:

@@ -68,7 +68,9 @@ settings = Table("settings", metadata, Column("name", String, primary_key=True),
 """The project's secret key and other single values."""
 
 persons = Table(
-    "persons", metadata, _id(),
+    "persons",
+    metadata,
+    _id(),
     Column("name", String, nullable=False, unique=True),
     Column("role", String, nullable=False),  # admin, adjudicator, annotator or viewer
     Column("password", String),  # argon2 hash; null until the invitation is accepted
@@ -79,47 +81,60 @@ persons = Table(
     Column("invited_until", Float),  # when the invitation ends; null if it does not
     Column("link", Integer),  # the open link by which they joined
     Column("outside_id", String),  # what a crowd platform calls them
-)  # fmt: skip
+)
 
 sessions = Table(
-    "sessions", metadata,
+    "sessions",
+    metadata,
     Column("token", String, primary_key=True),  # SHA-256 of the cookie
     _to("persons"),
     Column("created", Float, nullable=False),
     Column("seen", Float, nullable=False),
-)  # fmt: skip
+)
 
 tasks = Table(
-    "tasks", metadata, _id(),
+    "tasks",
+    metadata,
+    _id(),
     Column("name", String, nullable=False, unique=True),
     Column("kind", String, nullable=False),
     Column("overlap", Integer, nullable=False),  # different annotators for each item
     Column("options", JSON, nullable=False),
     Column("created", Float, nullable=False),
     Column("removed", Float),  # when an administrator deleted it; its judgements stay and do not count
-)  # fmt: skip
+)
 
 person_tasks = Table(
-    "person_tasks", metadata,
+    "person_tasks",
+    metadata,
     Column("person", ForeignKey("persons.id"), primary_key=True),
     Column("task", ForeignKey("tasks.id"), primary_key=True),
-)  # fmt: skip
+)
 """Who does which task. Somebody without a row does all of them."""
 
 admitted = Table(
-    "admitted", metadata,
+    "admitted",
+    metadata,
     Column("person", ForeignKey("persons.id"), primary_key=True),
     Column("task", ForeignKey("tasks.id"), primary_key=True),
     Column("created", Float, nullable=False),
-)  # fmt: skip
+)
 """Who judges a task although they did not pass its test items."""
 
 guidelines = Table(
-    "guidelines", metadata, _id(), _to("tasks"), Column("text", Text, nullable=False), Column("created", Float, nullable=False)
+    "guidelines",
+    metadata,
+    _id(),
+    _to("tasks"),
+    Column("text", Text, nullable=False),
+    Column("created", Float, nullable=False),
 )
 
 items = Table(
-    "items", metadata, _id(), _to("tasks"),
+    "items",
+    metadata,
+    _id(),
+    _to("tasks"),
     Column("digest", String, nullable=False),  # of prompt and responses: the same item is added once
     Column("prompt", JSON, nullable=False),
     Column("done", Integer, nullable=False, server_default="0"),  # judgements that count
@@ -128,53 +143,72 @@ items = Table(
     Column("removed", Float),  # as of a task
     UniqueConstraint("task", "digest"),
     Index(None, "task", "done"),
-)  # fmt: skip
+)
 WAITING, GOLD = and_(items.c.gold.is_(None), items.c.removed.is_(None)), items.c.gold.is_not(None)
 """Items for annotators, and those by which a researcher tests them. With their indexes the next one is found at once."""
 Index("ix_items_waiting", items.c.task, items.c.done, sqlite_where=WAITING, postgresql_where=WAITING)
 Index("ix_items_gold", items.c.task, sqlite_where=GOLD, postgresql_where=GOLD)
 
 responses = Table(
-    "responses", metadata, _id(), _to("items"),
+    "responses",
+    metadata,
+    _id(),
+    _to("items"),
     Column("number", Integer, nullable=False),
     Column("text", Text, nullable=False),
     Column("model", String),
     Column("meta", JSON, nullable=False),
     UniqueConstraint("item", "number"),
-)  # fmt: skip
+)
 
 pictures = Table(
-    "pictures", metadata,
+    "pictures",
+    metadata,
     Column("name", String, primary_key=True),  # the hash in `pictures/HASH.webp`, as texts name it
     Column("content", LargeBinary, nullable=False),
-)  # fmt: skip
+)
 """What texts of prompts and responses show."""
 
 assignments = Table(
-    "assignments", metadata, _id(), _to("items"), _to("persons"),
-    Column("shown", JSON, nullable=False),  # numbers of the responses in the order of the screen; empty where that is unknown
-    Column("state", String, nullable=False),  # open, done, late, kept, skipped or withdrawn; of an adjudicator: disputed or verdict
+    "assignments",
+    metadata,
+    _id(),
+    _to("items"),
+    _to("persons"),
+    Column(
+        "shown", JSON, nullable=False
+    ),  # numbers of the responses in the order of the screen; empty where that is unknown
+    Column(
+        "state", String, nullable=False
+    ),  # open, done, late, kept, skipped or withdrawn; of an adjudicator: disputed or verdict
     Column("expires", Float, nullable=False),
     Column("reason", String),  # why it was skipped
     Column("chance", Float),  # with which the item was drawn, and from how many; null where items go out in their order
     Column("pool", Integer),
     UniqueConstraint("item", "person"),
     Index(None, "person", "state"),
-)  # fmt: skip
+)
 
 judgements = Table(
-    "judgements", metadata, _id(), _to("assignments"),
-    Column("key", String, nullable=False, unique=True),  # chosen by the browser: a request that is sent twice counts once
+    "judgements",
+    metadata,
+    _id(),
+    _to("assignments"),
+    Column(
+        "key", String, nullable=False, unique=True
+    ),  # chosen by the browser: a request that is sent twice counts once
     Column("value", JSON(none_as_null=True)),  # null takes the judgement back
     Column("seconds", Float),
     _to("guidelines", nullable=True),
     Column("created", Float, nullable=False),
     Column("comment", Text),
     Index(None, "assignment"),
-)  # fmt: skip
+)
 
 links = Table(
-    "links", metadata, _id(),
+    "links",
+    metadata,
+    _id(),
     Column("name", String, nullable=False),
     Column("token", String, nullable=False, unique=True),  # SHA-256 of the link's token
     Column("tasks", JSON, nullable=False),  # ids of the tasks for who joins by it; empty for all
@@ -184,23 +218,29 @@ links = Table(
     Column("expires", Float),
     Column("closed", Float),
     Column("created", Float, nullable=False),
-)  # fmt: skip
+)
 """Links by which anybody who has them joins as an annotator."""
 
 tokens = Table(
-    "tokens", metadata, _id(), _to("persons"),
+    "tokens",
+    metadata,
+    _id(),
+    _to("persons"),
     Column("name", String, nullable=False),
     Column("token", String, nullable=False, unique=True),  # SHA-256
     Column("created", Float, nullable=False),
     Column("used", Float),
     Column("revoked", Float),
-)  # fmt: skip
+)
 """With these, programs use the HTTP API as the person who made them."""
 
 events = Table(
-    "events", metadata, _id(), _to("persons", nullable=True),
+    "events",
+    metadata,
+    _id(),
+    _to("persons", nullable=True),
     Column("what", String, nullable=False),
     Column("details", JSON, nullable=False),
     Column("created", Float, nullable=False),
-)  # fmt: skip
+)
 """The audit log: sign-ins, invitations, roles, withdrawals."""

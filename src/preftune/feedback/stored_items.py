@@ -111,9 +111,16 @@ def find(
 
 def reported(engine: Engine) -> set[int]:
     """Items of which somebody says that something is wrong with them. Who judges one after all has taken that back."""
-    skipped = select(assignments.c.person, assignments.c.item).select_from(ASSIGNED).where(assignments.c.state == "skipped", PRESENT)
+    skipped = (
+        select(assignments.c.person, assignments.c.item)
+        .select_from(ASSIGNED)
+        .where(assignments.c.state == "skipped", PRESENT)
+    )
     with engine.connect() as connection:
-        said = {(row.person, row.details["item"]) for row in connection.execute(select(events).where(events.c.what == REPORTED))}
+        said = {
+            (row.person, row.details["item"])
+            for row in connection.execute(select(events).where(events.c.what == REPORTED))
+        }
         return {row.item for row in connection.execute(skipped) if (row.person, row.item) in said} if said else set()
 
 
@@ -138,7 +145,11 @@ def judges(engine: Engine) -> list[tuple[int, str]]:
 
 
 def _listed(row: Any) -> Listed:
-    text = row.prompt if isinstance(row.prompt, str) else next((t["content"] for t in reversed(row.prompt) if t["role"] == "user"), "")
+    text = (
+        row.prompt
+        if isinstance(row.prompt, str)
+        else next((t["content"] for t in reversed(row.prompt) if t["role"] == "user"), "")
+    )
     return Listed(row.id, text, row.name, row.done, row.overlap, row.removed is not None, row.gold is not None)
 
 
@@ -156,10 +167,17 @@ def whole(engine: Engine, item: int) -> Whole:
         for one in connection.execute(said.order_by(judgements.c.id.desc())):
             versions[one.assignment].append(one)
         votes = [
-            Vote(one.name, "withdrawn" if one.disabled and one.state in JUDGED else one.state, one.reason, versions[one.id])
+            Vote(
+                one.name,
+                "withdrawn" if one.disabled and one.state in JUDGED else one.state,
+                one.reason,
+                versions[one.id],
+            )
             for one in connection.execute(people.where(assignments.c.item == item).order_by(assignments.c.id))
         ]
-    return Whole(_listed(row), row.kind, row.prompt, [one.text for one in given], [one.model for one in given], row.gold, votes)
+    return Whole(
+        _listed(row), row.kind, row.prompt, [one.text for one in given], [one.model for one in given], row.gold, votes
+    )
 
 
 def set_removed(engine: Engine, item: int, removed: bool, by: int | None) -> None:
@@ -180,7 +198,9 @@ def ask_more(engine: Engine, item: int, by: int | None) -> None:
         changed = update(items).where(items.c.id == item, items.c.gold.is_(None)).values(done=0)
         if connection.scalar(changed.returning(items.c.id)) is None:
             raise UserError("there is no such question", where=t("item {item}", item))
-        connection.execute(update(assignments).where(assignments.c.item == item, assignments.c.state == "done").values(state=KEPT))
+        connection.execute(
+            update(assignments).where(assignments.c.item == item, assignments.c.state == "done").values(state=KEPT)
+        )
         count_late(connection, items.c.id == item, time.time())
         log(connection, by, "gave an item out again", {"item": item})
 
@@ -192,7 +212,14 @@ def judged_items(engine: Engine, person: int, search: str = "", page: int = 1) -
     `value` and `comment`.
     """
     query = (
-        select(assignments.c.id, assignments.c.shown, items.c.prompt, tasks.c.kind, judgements.c.value, judgements.c.comment)
+        select(
+            assignments.c.id,
+            assignments.c.shown,
+            items.c.prompt,
+            tasks.c.kind,
+            judgements.c.value,
+            judgements.c.comment,
+        )
         .select_from(SAID)
         .where(assignments.c.person == person, assignments.c.state.in_(JUDGED), IS_NEWEST)
     )
@@ -200,5 +227,7 @@ def judged_items(engine: Engine, person: int, search: str = "", page: int = 1) -
         query = query.where(or_(has_words(search), judgements.c.comment.icontains(search, autoescape=True)))
     with engine.connect() as connection:
         count = connection.scalar(select(func.count()).select_from(query.subquery())) or 0
-        rows = query.order_by(assignments.c.expires.desc(), assignments.c.id.desc()).limit(PAGE).offset(PAGE * (page - 1))
+        rows = (
+            query.order_by(assignments.c.expires.desc(), assignments.c.id.desc()).limit(PAGE).offset(PAGE * (page - 1))
+        )
         return list(connection.execute(rows)), count

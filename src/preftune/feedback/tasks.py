@@ -51,7 +51,12 @@ class Task:
 
 def all_tasks(engine: Engine, only: int | None = None) -> list[Task]:
     """Every task, also those that were deleted; `only` the one with this number."""
-    count = select(func.count()).where(items.c.task == tasks.c.id, items.c.removed.is_(None)).correlate(tasks).scalar_subquery()
+    count = (
+        select(func.count())
+        .where(items.c.task == tasks.c.id, items.c.removed.is_(None))
+        .correlate(tasks)
+        .scalar_subquery()
+    )
     judged = (
         select(func.count())
         .select_from(assignments.join(items, items.c.id == assignments.c.item))
@@ -61,15 +66,24 @@ def all_tasks(engine: Engine, only: int | None = None) -> list[Task]:
     )
     newest = select(func.max(guidelines.c.id)).where(guidelines.c.task == tasks.c.id).correlate(tasks).scalar_subquery()
     query = select(tasks, count.label("items"), judged.label("judgements"), guidelines.c.text.label("guideline"))
-    query = query.join(guidelines, and_(guidelines.c.task == tasks.c.id, guidelines.c.id == newest)).order_by(tasks.c.id)
+    query = query.join(guidelines, and_(guidelines.c.task == tasks.c.id, guidelines.c.id == newest)).order_by(
+        tasks.c.id
+    )
     with engine.connect() as connection:
         return [
             Task(
-                row.id, row.name, row.kind, row.overlap, {**KINDS[row.kind].options, **row.options}, row.guideline,
-                row.items, row.judgements, row.removed,
+                row.id,
+                row.name,
+                row.kind,
+                row.overlap,
+                {**KINDS[row.kind].options, **row.options},
+                row.guideline,
+                row.items,
+                row.judgements,
+                row.removed,
             )
             for row in connection.execute(query if only is None else query.where(tasks.c.id == only))
-        ]  # fmt: skip
+        ]
 
 
 def set_removed(engine: Engine, task: int, removed: bool, by: int | None) -> None:
@@ -122,13 +136,22 @@ def extend(
         there = set(connection.scalars(select(items.c.digest).where(items.c.task == task)))
         new, known = insert_items(connection, task, (as_there(item, there) for item in marked))
         record(connection, task, key, new, source, by, reading)
-        return Added(task, new, known, equal, connection.scalars(select(tasks.c.overlap).where(tasks.c.id == task)).one(), changed)
+        return Added(
+            task,
+            new,
+            known,
+            equal,
+            connection.scalars(select(tasks.c.overlap).where(tasks.c.id == task)).one(),
+            changed,
+        )
 
 
 def without_equal(new_items: Iterable[Item], kind: str) -> tuple[list[Item], int]:
     """The items without those that ask people to choose between equal answers, and how many these are."""
     found = list(new_items)
-    wanted = [item for item in found if len(item.responses) < 2 or not are_equal(kind, [text for text, _ in item.responses])]
+    wanted = [
+        item for item in found if len(item.responses) < 2 or not are_equal(kind, [text for text, _ in item.responses])
+    ]
     return wanted, len(found) - len(wanted)
 
 
@@ -146,9 +169,15 @@ def task_with(engine: Engine, new_items: Sequence[Item], kind: str) -> tuple[int
     turned = (item._replace(responses=item.responses[::-1]) for item in new_items if len(item.responses) == 2)
     same = (items.c.digest.in_({digest(item) for item in (*new_items, *turned)}), items.c.removed.is_(None))
     count = func.count()
-    found = select(tasks.c.id, tasks.c.name, count).join(items).where(*same, tasks.c.kind == kind, tasks.c.removed.is_(None))
+    found = (
+        select(tasks.c.id, tasks.c.name, count)
+        .join(items)
+        .where(*same, tasks.c.kind == kind, tasks.c.removed.is_(None))
+    )
     with engine.connect() as connection:
-        row = connection.execute(found.group_by(tasks.c.id, tasks.c.name).order_by(count.desc(), tasks.c.id).limit(1)).first()
+        row = connection.execute(
+            found.group_by(tasks.c.id, tasks.c.name).order_by(count.desc(), tasks.c.id).limit(1)
+        ).first()
     return None if row is None else (row.id, row.name, row[2])
 
 
@@ -161,16 +190,24 @@ def as_there(item: Item, there: set[str]) -> Item:
     return item
 
 
-def _change(connection: Connection, task: int, overlap: int | None, options: Mapping[str, Any], guideline: str | None) -> Iterator[str]:
+def _change(
+    connection: Connection, task: int, overlap: int | None, options: Mapping[str, Any], guideline: str | None
+) -> Iterator[str]:
     """Change the settings of a task, and say which."""
     row = connection.execute(select(tasks).where(tasks.c.id == task)).one()
     of_task = update(tasks).where(tasks.c.id == task)
-    changed = {name: value for name, value in options.items() if row.options.get(name, KINDS[row.kind].options[name]) != value}
+    changed = {
+        name: value for name, value in options.items() if row.options.get(name, KINDS[row.kind].options[name]) != value
+    }
     if changed:
         fixed = [name for name, value in changed.items() if not _is_free(name, value, row.options)]
         if fixed and _is_begun(connection, task):
             fix = "Give the questions to a task of another name."
-            raise UserError(t("{fixed} cannot change: questions have been given out already", ", ".join(fixed)), where=row.name, fix=fix)
+            raise UserError(
+                t("{fixed} cannot change: questions have been given out already", ", ".join(fixed)),
+                where=row.name,
+                fix=fix,
+            )
         connection.execute(of_task.values(options={**row.options, **changed}))
         yield from changed
     if overlap is not None and overlap != row.overlap:
@@ -187,7 +224,9 @@ def _is_free(option: str, value: Any, before: Mapping[str, Any]) -> bool:
     """Whether earlier judgements mean the same after this change."""
     if option in ("attributes", "scale"):
         return not before.get("attributes")  # nobody was asked to rate anything
-    return option in ("strength", "comments", "labels", "informative") or (option == "categories" and {*before[option]} <= {*value})
+    return option in ("strength", "comments", "labels", "informative") or (
+        option == "categories" and {*before[option]} <= {*value}
+    )
 
 
 def _is_begun(connection: Connection, task: int) -> bool:
@@ -201,7 +240,10 @@ def merged(examples: Iterable[Example]) -> list[Example]:
     by_prompt: dict[Any, list[Example]] = {}
     for example in examples:
         by_prompt.setdefault(example.prompt, []).append(example)
-    return [replace(same[0], responses=tuple(one for example in same for one in example.responses)) for same in by_prompt.values()]
+    return [
+        replace(same[0], responses=tuple(one for example in same for one in example.responses))
+        for same in by_prompt.values()
+    ]
 
 
 def together(examples: Sequence[Example], kind: str) -> list[Example]:
@@ -247,7 +289,13 @@ class Addition:
 
 
 def record(
-    connection: Connection, task: int, key: str, count: int, source: str, by: int | None, reading: Mapping[str, Any] | None = None
+    connection: Connection,
+    task: int,
+    key: str,
+    count: int,
+    source: str,
+    by: int | None,
+    reading: Mapping[str, Any] | None = None,
 ) -> None:
     """Remember that items were added; `key` stands in their `meta`."""
     if count:
@@ -257,7 +305,9 @@ def record(
 
 def additions(engine: Engine, task: int) -> list[Addition]:
     """What was added to a task, the newest first."""
-    judged = select(func.count()).where(assignments.c.item == items.c.id, assignments.c.state.in_(JUDGED)).scalar_subquery()
+    judged = (
+        select(func.count()).where(assignments.c.item == items.c.id, assignments.c.state.in_(JUDGED)).scalar_subquery()
+    )
     key = items.c.meta[KEY].as_string()
     of_task = select(key, func.count(), func.sum(judged), func.count(items.c.removed), func.max(items.c.removed))
     with engine.connect() as connection:

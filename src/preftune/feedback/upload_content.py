@@ -103,7 +103,9 @@ class UploadContent(RowsRead):
         usual = sizes.most_common(1)[0][0] if sizes else -1
         likely = [IMPORT] * bool(self.judged) + [{-1: "", 0: "write", 1: "rate", 2: "pair"}.get(usual, "rank")]
         shows = any(is_picture(response.text) for one in self.examples for response in one.responses)
-        possible = [name for name, kind in KINDS.items() if kind.responses[0] <= usual and not (shows and name in OF_TEXT)]
+        possible = [
+            name for name, kind in KINDS.items() if kind.responses[0] <= usual and not (shows and name in OF_TEXT)
+        ]
         return [name for name in dict.fromkeys((*likely, *possible)) if name]
 
     def items(self, kind: str) -> tuple[list[Item], int]:
@@ -114,7 +116,9 @@ class UploadContent(RowsRead):
         return list(items_of(enough, kind)), len(examples) - len(enough)
 
 
-def read(upload: Upload, most: int | None = None, kind: str = "", read_as: Mapping[str, ReadAs] | None = None) -> UploadContent:
+def read(
+    upload: Upload, most: int | None = None, kind: str = "", read_as: Mapping[str, ReadAs] | None = None
+) -> UploadContent:
     """Read an upload as its choices say: `sheet`, `encoding`, and for each of `tables` its `heading` and the `roles` of its columns.
 
     At most `most` rows of each file are looked at. For a kind of task no judgements are read, and for IMPORT nothing else. With `read_as`
@@ -135,18 +139,29 @@ def read(upload: Upload, most: int | None = None, kind: str = "", read_as: Mappi
     if first and not chosen and is_table and not found.judged and not any(one.responses for one in found.examples):
         guessed = guess(first[:100], roles)
         if guessed != roles:
-            roles, found = guessed, _read(_with_roles(by_file, guessed), settings, kind, problems, fields_of(guessed), {})
+            roles, found = (
+                guessed,
+                _read(_with_roles(by_file, guessed), settings, kind, problems, fields_of(guessed), {}),
+            )
     unused = [column for column, role in roles.items() if role is None]
-    still_open = questions(fields_of(roles), unused, first[:100]) if chosen else ()  # the reader sees the used columns alone
+    still_open = (
+        questions(fields_of(roles), unused, first[:100]) if chosen else ()
+    )  # the reader sees the used columns alone
     count, whole = sum(map(len, by_file.values())), [*chain(*all_rows.values())]
     books = [path for path in upload.files if path.name.lower().endswith(WORKBOOKS)]
     hidden = [line for path in books for line in about_hidden_rows(path, path.name, choices.get("sheet"))]
     notes = (*hidden, *(note for note in found.notes if not getattr(note, "options", ())))
     still_asked = () if said.get("settled") else tuple(asks((*found.notes, *still_open), roles))
     return UploadContent(
-        **vars(found) | {"notes": notes}, rows=top.shown(columns, whole), count=count, more=len(whole) - count, roles=roles,
-        is_table=is_table and bool(columns), asks=still_asked, heading=top.heading,
-    )  # fmt: skip
+        **vars(found) | {"notes": notes},
+        rows=top.shown(columns, whole),
+        count=count,
+        more=len(whole) - count,
+        roles=roles,
+        is_table=is_table and bool(columns),
+        asks=still_asked,
+        heading=top.heading,
+    )
 
 
 def with_one_answer(upload: Upload, content: UploadContent, most: int | None = None) -> list[Example]:
@@ -157,12 +172,24 @@ def with_one_answer(upload: Upload, content: UploadContent, most: int | None = N
     heading = choices.get("tables", {}).get(choices.get("sheet", ""), {}).get("heading")
     rows, found = _rows(_files(upload), choices.get("sheet", ""), heading, upload)[0], list[Example]()
     answers = [column for column, role in content.roles.items() if role == "response"]
-    filled = lambda row: [column for column in answers if str(row.get(column) or "").strip()] if isinstance(row, Mapping) else []
+    filled = lambda row: (
+        [column for column in answers if str(row.get(column) or "").strip()] if isinstance(row, Mapping) else []
+    )
     for column in answers:
-        roles = {name: role for name, role in content.roles.items() if role in ("prompt", "input", "system") or name == column}
-        alone = {name: mine for name, every in rows.items() if (mine := [one for one in every[:most] if filled(one.row) == [column]])}
+        roles = {
+            name: role
+            for name, role in content.roles.items()
+            if role in ("prompt", "input", "system") or name == column
+        }
+        alone = {
+            name: mine
+            for name, every in rows.items()
+            if (mine := [one for one in every[:most] if filled(one.row) == [column]])
+        }
         for one in _read(_with_roles(alone, roles), [], "rate", {}, fields_of(roles), {}).examples:
-            named = [models.by_model(answer, column if models.may_be_model(column) else None) for answer in one.responses]
+            named = [
+                models.by_model(answer, column if models.may_be_model(column) else None) for answer in one.responses
+            ]
             found.append(replace(one, responses=tuple(named)))
     return found
 
@@ -172,7 +199,9 @@ def as_before(upload: Upload, reading: Mapping[str, Any]) -> dict[str, Any]:
     for heading in dict.fromkeys((None, reading.get("heading"))) if reading else ():
         columns = _columns(_rows(_files(upload), "", heading, upload)[0])
         roles = {column: role or "" for column, role in roles_in(reading["columns"], columns).items()}
-        if {column for column, role in roles.items() if not role} == {*reading["unused"]} and fields_of(roles) == reading["columns"]:
+        if {column for column, role in roles.items() if not role} == {*reading["unused"]} and fields_of(
+            roles
+        ) == reading["columns"]:
             table = {"roles": roles, "settled": True} | ({} if heading is None else {"heading": heading})
             return {"kind": reading.get("kind", ""), "tables": {"": table}}
     return {}
@@ -211,7 +240,11 @@ class _Top(NamedTuple):
     def shown(self, columns: Sequence[str], rows: Sequence[SourceRow]) -> tuple[ShownRow, ...]:
         """Rows for people who check what the columns are."""
         places, shown = [self.columns.get(column, -1) for column in columns], list[ShownRow]()
-        resolved = {where.rpartition(":")[2]: row for where, row in rows if isinstance(row, Mapping) and any(map(is_picture, row.values()))}
+        resolved = {
+            where.rpartition(":")[2]: row
+            for where, row in rows
+            if isinstance(row, Mapping) and any(map(is_picture, row.values()))
+        }
         for line, cells in self.rows:
             place = "heading" if line == self.heading else "above" if line < (self.heading or 0) else "first"
             filled = [cell for cell in cells if cell.strip()]
@@ -219,12 +252,19 @@ class _Top(NamedTuple):
             if place == "first" and (row := resolved.get(str(line))):
                 shown.append(ShownRow(str(line), [row.get(column) for column in columns], place))
                 continue
-            shown.append(ShownRow(str(line), filled if title else [cells[at] if 0 <= at < len(cells) else "" for at in places], place))
+            shown.append(
+                ShownRow(
+                    str(line), filled if title else [cells[at] if 0 <= at < len(cells) else "" for at in places], place
+                )
+            )
         sound = [(where.rpartition(":")[2], row) for where, row in rows if isinstance(row, Mapping)]
         middle = len(sound) // 2
         others = [("middle", one) for one in sound[middle : middle + _FROM_MIDDLE] if middle > _SHOWN]
         others = others if self.rows else [("first", one) for one in sound[:_SHOWN]] + others
-        return (*shown, *(ShownRow(line, [row.get(column) for column in columns], place) for place, (line, row) in others))
+        return (
+            *shown,
+            *(ShownRow(line, [row.get(column) for column in columns], place) for place, (line, row) in others),
+        )
 
 
 @lru_cache(maxsize=1)
@@ -251,13 +291,17 @@ def _rows(
                 top = top if found else begins
             (source,) = [table_of(path, sheet or None, line)] if are_tables else sources(path)
             rows = pictures.from_cells(source.rows(), path, sheet or None, line)
-            found[path.name], missing = pictures.read((SourceRow(short(where), row) for where, row in rows), shown, upload.ready)
+            found[path.name], missing = pictures.read(
+                (SourceRow(short(where), row) for where, row in rows), shown, upload.ready
+            )
             problems |= missing
         except UserError as error:
             raise UserError(short(error.what), where=short(error.where), fix=error.fix) from None
     if not any(found.values()) and not heading:
         raise UserError(
-            "there are no rows", where=", ".join(path.name for path in files), fix="The first row needs the names of the columns."
+            "there are no rows",
+            where=", ".join(path.name for path in files),
+            fix="The first row needs the names of the columns.",
         )
     return found, top, problems
 
@@ -277,7 +321,9 @@ def _columns(by_file: Mapping[str, Sequence[SourceRow]]) -> list[str]:
 
 def _with_roles(by_file: Mapping[str, Sequence[SourceRow]], roles: Roles) -> dict[str, list[SourceRow]]:
     """The rows without the columns that people do not use."""
-    kept = lambda row: {name: value for name, value in row.items() if roles.get(name)} if isinstance(row, Mapping) else row
+    kept = lambda row: (
+        {name: value for name, value in row.items() if roles.get(name)} if isinstance(row, Mapping) else row
+    )
     return {name: [SourceRow(where, kept(row)) for where, row in rows] for name, rows in by_file.items()}
 
 
@@ -310,12 +356,25 @@ def _read(
     if judgements is not None:
         left_out = [LeftOut(reason, count) for reason, count in judgements.left_out.most_common()]
         lines = (*judgements.account.questions, *judgements.notes)
-        return RowsRead(examples, judgements.judged, tuple(left_out), judgements.account.used, tuple(dict.fromkeys(lines)), known)
-    lines = (*unclear, *(line for one in data.values() for line in one.account.questions), *(() if data else problems.values()))
+        return RowsRead(
+            examples, judgements.judged, tuple(left_out), judgements.account.used, tuple(dict.fromkeys(lines)), known
+        )
+    lines = (
+        *unclear,
+        *(line for one in data.values() for line in one.account.questions),
+        *(() if data else problems.values()),
+    )
     if not any(one.responses for one in examples):  # people may wonder where their pictures are
         lines += tuple(pictures.why(reason) for reason in unseen.values())
     used = {column: field for one in data.values() for column, field in one.account.used.items()}
-    return RowsRead(examples, (), tuple(part for one in data.values() for part in _left_out(one)), used, tuple(dict.fromkeys(lines)), known)
+    return RowsRead(
+        examples,
+        (),
+        tuple(part for one in data.values() for part in _left_out(one)),
+        used,
+        tuple(dict.fromkeys(lines)),
+        known,
+    )
 
 
 def _problem(error: UserError, fix: str = "") -> str:

@@ -134,20 +134,44 @@ def keep(engine: Engine, files: Iterable[tuple[str, IO[bytes]]], choices: Mappin
 def _unpacked(name: str, content: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]:
     """The tables and pictures in a zip, with their folders. Raises UserError where it cannot be read, or is too large."""
     try:
-        with zipfile.ZipFile(content) as packed:  # names that are marked as Unicode are read so anyway, others as those of MS-DOS
+        with zipfile.ZipFile(
+            content
+        ) as packed:  # names that are marked as Unicode are read so anyway, others as those of MS-DOS
             names = "\n".join(one.filename for one in packed.infolist() if not one.flag_bits & 0x800)
-        with zipfile.ZipFile(content, metadata_encoding=written_in(io.BytesIO(names.encode("cp437", errors="replace")))) as packed:
-            inside = [one for one in packed.infolist() if not one.is_dir() and not re.search(r"(^|/)(__MACOSX/|\.|~\$)", one.filename)]
+        with zipfile.ZipFile(
+            content, metadata_encoding=written_in(io.BytesIO(names.encode("cp437", errors="replace")))
+        ) as packed:
+            inside = [
+                one
+                for one in packed.infolist()
+                if not one.is_dir() and not re.search(r"(^|/)(__MACOSX/|\.|~\$)", one.filename)
+            ]
             if sum(one.file_size for one in inside) > MOST_UNPACKED:
-                raise UserError(t("more than {n} GB are in {name}", MOST_UNPACKED >> 30, name), where="upload", fix="Send it in parts.")
-            tables = [one.filename for one in inside if is_data_name(one.filename) and not one.filename.lower().endswith(".txt")]
+                raise UserError(
+                    t("more than {n} GB are in {name}", MOST_UNPACKED >> 30, name),
+                    where="upload",
+                    fix="Send it in parts.",
+                )
+            tables = [
+                one.filename
+                for one in inside
+                if is_data_name(one.filename) and not one.filename.lower().endswith(".txt")
+            ]
             for entry in inside:
                 inner = entry.filename
                 if inner in tables or inner.lower().endswith((*ENDINGS_OF_PICTURES, *([] if tables else [".txt"]))):
                     with packed.open(entry) as unpacked:
                         yield inner, unpacked
-    except (zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError, RuntimeError) as error:  # it may have a password
-        raise UserError(t("this zip cannot be read: {why}", error), where=name, fix="Pack it again, without a password.") from None
+    except (
+        zipfile.BadZipFile,
+        zlib.error,
+        EOFError,
+        NotImplementedError,
+        RuntimeError,
+    ) as error:  # it may have a password
+        raise UserError(
+            t("this zip cannot be read: {why}", error), where=name, fix="Pack it again, without a password."
+        ) from None
 
 
 def _copy(content: IO[bytes], path: Path) -> None:
@@ -169,7 +193,9 @@ def _store(folder: Path, name: str, content: IO[bytes]) -> None:
         raise UserError(t("the file is empty: {name}", path.name), where="upload")
     if path.stat().st_size > LARGEST_TABLE:
         raise UserError(
-            t("the table is larger than {n} MB: {name}", LARGEST_TABLE >> 20, path.name), where="upload", fix="Send it in parts."
+            t("the table is larger than {n} MB: {name}", LARGEST_TABLE >> 20, path.name),
+            where="upload",
+            fix="Send it in parts.",
         )
 
 

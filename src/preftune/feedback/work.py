@@ -93,7 +93,13 @@ def conversation(engine: Engine, person: int, assignment: int) -> list[Any]:
 
 
 def next_work(
-    engine: Engine, person: int, secret: bytes, task: int | None = None, now: float | None = None, *, after: int | None = None
+    engine: Engine,
+    person: int,
+    secret: bytes,
+    task: int | None = None,
+    now: float | None = None,
+    *,
+    after: int | None = None,
 ) -> Work | None:
     """What this annotator judges next: an item that they opened before, else another one; None where nothing is left for them.
 
@@ -103,18 +109,24 @@ def next_work(
         return _next(connection, person, secret, task, time.time() if now is None else now, after)
 
 
-def _next(connection: Connection, person: int, secret: bytes, task: int | None, now: float, after: int | None) -> Work | None:
+def _next(
+    connection: Connection, person: int, secret: bytes, task: int | None, now: float, after: int | None
+) -> Work | None:
     own = (assignments.c.person == person, assignments.c.state == "open", assignments.c.expires > now)
     opened = select(assignments.c.id).select_from(ASSIGNED).where(*own, PRESENT, assignments.c.id != (after or 0))
     opened = opened.order_by(assignments.c.expires.desc())
     of_task = opened if task is None else opened.where(items.c.task == task)
-    found = connection.scalar(of_task.limit(1)) or _reserve(connection, person, secret, task, now, LEASE if after is None else AHEAD)
+    found = connection.scalar(of_task.limit(1)) or _reserve(
+        connection, person, secret, task, now, LEASE if after is None else AHEAD
+    )
     looked_at = found if after is None else after
     connection.execute(update(assignments).where(assignments.c.id == looked_at, *own).values(expires=now + LEASE))
     return None if found is None else work_of(connection, found)
 
 
-def _reserve(connection: Connection, person: int, secret: bytes, task: int | None, now: float, lease: float) -> int | None:
+def _reserve(
+    connection: Connection, person: int, secret: bytes, task: int | None, now: float, lease: float
+) -> int | None:
     """Reserve an item that still needs judgements: the first one, or in a task with the option `informative` a random one."""
     item = first_waiting(connection, person, now, task)
     if item is None:
@@ -127,7 +139,9 @@ def _reserve(connection: Connection, person: int, secret: bytes, task: int | Non
     if renewed is not None:  # their reservation had ended; the sides stay, as a page with them may still be open
         return renewed
     fresh = ~exists().where(assignments.c.item == items.c.id)
-    found = connection.execute(select(tasks).join(items).where(items.c.id == item, items.c.gold.is_(None), fresh)).first()
+    found = connection.execute(
+        select(tasks).join(items).where(items.c.id == item, items.c.gold.is_(None), fresh)
+    ).first()
     if found and found.options.get("informative") and (chosen := drawn(connection, found.id)) is not None:
         item, pool = chosen
         if _deleted_as_equal(connection, item):
@@ -144,7 +158,9 @@ def _hand_out(connection: Connection, item: int, person: int, secret: bytes, **v
 
 def _deleted_as_equal(connection: Connection, item: int) -> bool:
     """Delete an item that asks people to choose between equal answers: projects of earlier versions have some."""
-    if not are_equal(connection.scalars(select(tasks.c.kind).join(items).where(items.c.id == item)).one(), _texts(connection, item)):
+    if not are_equal(
+        connection.scalars(select(tasks.c.kind).join(items).where(items.c.id == item)).one(), _texts(connection, item)
+    ):
         return False
     connection.execute(update(items).where(items.c.id == item).values(removed=time.time()))
     log(connection, None, "deleted an item", {"item": item, "reason": "all answers are equal"})
@@ -163,7 +179,9 @@ def screen_order(connection: Connection, item: int, person: int, secret: bytes) 
 
 def work_of(connection: Connection, assignment: int) -> Work:
     """An assignment as its annotator sees it."""
-    query = select(assignments, items.c.prompt, items.c.task, items.c.meta, tasks.c.kind, tasks.c.options).select_from(ASSIGNED)
+    query = select(assignments, items.c.prompt, items.c.task, items.c.meta, tasks.c.kind, tasks.c.options).select_from(
+        ASSIGNED
+    )
     row = connection.execute(query.where(assignments.c.id == assignment)).one()
     texts = _texts(connection, row.item)
     shown = row.shown or range(len(texts))  # an imported judgement does not say
@@ -186,13 +204,19 @@ def work_of(connection: Connection, assignment: int) -> Work:
 
 
 def _texts(connection: Connection, item: int) -> list[str]:
-    return list(connection.scalars(select(responses.c.text).where(responses.c.item == item).order_by(responses.c.number)))
+    return list(
+        connection.scalars(select(responses.c.text).where(responses.c.item == item).order_by(responses.c.number))
+    )
 
 
 def _latest(connection: Connection, assignment: int) -> tuple[Any, str]:
     """The newest judgement and its comment."""
-    said = select(judgements.c.value, judgements.c.comment).where(judgements.c.assignment == assignment, judgements.c.value.is_not(None))
-    rows = connection.execute(said.order_by(judgements.c.id)).all()  # with LIMIT 1 PostgreSQL would read the whole table backwards
+    said = select(judgements.c.value, judgements.c.comment).where(
+        judgements.c.assignment == assignment, judgements.c.value.is_not(None)
+    )
+    rows = connection.execute(
+        said.order_by(judgements.c.id)
+    ).all()  # with LIMIT 1 PostgreSQL would read the whole table backwards
     return (rows[-1].value, rows[-1].comment or "") if rows else (None, "")
 
 
@@ -204,7 +228,13 @@ def open_again(engine: Engine, person: int, assignment: int) -> Work:
 
 
 def judge(
-    engine: Engine, person: int, assignment: int, form: Form, key: str, seconds: float | None = None, now: float | None = None
+    engine: Engine,
+    person: int,
+    assignment: int,
+    form: Form,
+    key: str,
+    seconds: float | None = None,
+    now: float | None = None,
 ) -> str:
     """Record a judgement and return the assignment's state: `done`, or `late` where others filled the quota after the reservation ended.
     For an item of the annotator's own chat it is LIVE, for an adjudicator's decision VERDICT.
@@ -218,7 +248,14 @@ def judge(
 
 
 def judge_and_go_on(
-    engine: Engine, person: int, secret: bytes, assignment: int, form: Form, key: str, seconds: float | None, shown: int | None
+    engine: Engine,
+    person: int,
+    secret: bytes,
+    assignment: int,
+    form: Form,
+    key: str,
+    seconds: float | None,
+    shown: int | None,
 ) -> tuple[str, Work | None]:
     """`judge`, and what `next_work` gives after it. `shown` is the assignment that was loaded in advance and is on the screen already."""
     now = time.time()
@@ -227,10 +264,14 @@ def judge_and_go_on(
         return state, _next(connection, person, secret, None, now, shown) if state in ("done", "late", KEPT) else None
 
 
-def _judge(connection: Connection, person: int, assignment: int, form: Form, key: str, seconds: float | None, now: float) -> str:
+def _judge(
+    connection: Connection, person: int, assignment: int, form: Form, key: str, seconds: float | None, now: float
+) -> str:
     row = _own(connection, person, assignment)
     texts = _texts(connection, row.item)
-    value = KINDS[row.kind].read(form, ShownItem({**KINDS[row.kind].options, **row.options}, texts, row.shown or range(len(texts))))
+    value = KINDS[row.kind].read(
+        form, ShownItem({**KINDS[row.kind].options, **row.options}, texts, row.shown or range(len(texts)))
+    )
     comment = (form.get("comment", "").strip()[:LONGEST_COMMENT] or None) if row.options.get("comments") else None
     of_page = or_(judgements.c.key == key, judgements.c.key.startswith(f"{key}#", autoescape=True))
     sent = select(judgements.c.value, judgements.c.comment).where(judgements.c.assignment == assignment, of_page)
@@ -253,9 +294,19 @@ def _judge(connection: Connection, person: int, assignment: int, form: Form, key
     sent_version = int(read) if re.fullmatch("[0-9]{1,9}", read) else shown.id
     versions = select(guidelines.c.id).where(guidelines.c.task == shown.task, guidelines.c.id == sent_version)
     guideline = connection.scalar(versions) or shown.id
-    new = {"assignment": assignment, "key": key, "value": value, "comment": comment, "seconds": seconds, "guideline": guideline}
+    new = {
+        "assignment": assignment,
+        "key": key,
+        "value": value,
+        "comment": comment,
+        "seconds": seconds,
+        "guideline": guideline,
+    }
     connection.execute(insert(judgements).values(created=now, **new))
-    live = row.name == CHAT and connection.scalar(select(func.min(assignments.c.id)).where(assignments.c.item == row.item)) == row.id
+    live = (
+        row.name == CHAT
+        and connection.scalar(select(func.min(assignments.c.id)).where(assignments.c.item == row.item)) == row.id
+    )
     return LIVE if live else state
 
 
@@ -320,7 +371,9 @@ def undo(engine: Engine, person: int, now: float | None = None) -> Undone | None
 def _own(connection: Connection, person: int, assignment: int) -> Row[Any]:
     """The assignment with its item and task."""
     query = select(assignments, items.c.task, tasks.c.name, tasks.c.kind, tasks.c.options).select_from(ASSIGNED)
-    row = connection.execute(query.where(assignments.c.id == assignment, assignments.c.person == person, ~persons.c.disabled)).first()
+    row = connection.execute(
+        query.where(assignments.c.id == assignment, assignments.c.person == person, ~persons.c.disabled)
+    ).first()
     if row is None:
         raise UserError("there is no such question in your list", where=t("item {item}", assignment))
     return row
@@ -328,7 +381,9 @@ def _own(connection: Connection, person: int, assignment: int) -> Row[Any]:
 
 def _set(connection: Connection, row: Row[Any], state: str, now: float, reason: str | None = None) -> None:
     """Change an assignment's state, and the item's count with it. `expires` of an ended one says when it ended."""
-    connection.execute(update(assignments).where(assignments.c.id == row.id).values(state=state, expires=now, reason=reason))
+    connection.execute(
+        update(assignments).where(assignments.c.id == row.id).values(state=state, expires=now, reason=reason)
+    )
     change = (state == "done") - (row.state == "done")
     if change:
         connection.execute(update(items).where(items.c.id == row.item).values(done=items.c.done + change))
@@ -357,7 +412,9 @@ def _last_done(connection: Connection, person: int) -> tuple[int | None, Row[Any
     rows = select(judgements).join(assignments).where(assignments.c.person == person).order_by(judgements.c.id.desc())
     ended = connection.execute(rows.where(assignments.c.state.in_(JUDGED)))
     judged = next((row for row in _standing(ended) if not row.key.startswith(IMPORTED)), None)
-    skips = select(assignments.c.id, assignments.c.expires).where(assignments.c.person == person, assignments.c.state == "skipped")
+    skips = select(assignments.c.id, assignments.c.expires).where(
+        assignments.c.person == person, assignments.c.state == "skipped"
+    )
     skipped = connection.execute(skips.order_by(assignments.c.expires.desc()).limit(1)).first()
     if skipped is not None and (judged is None or skipped.expires >= judged.created):
         return skipped.id, None

@@ -24,22 +24,36 @@ if TYPE_CHECKING:
 @options.reads_data
 def add(
     context: typer.Context,
-    files: Annotated[list[str], typer.Argument(metavar="FILE", help="Records with the responses to be judged.", show_default=False)],
+    files: Annotated[
+        list[str], typer.Argument(metavar="FILE", help="Records with the responses to be judged.", show_default=False)
+    ],
     project: Project = PROJECT,
     task: Annotated[str, typer.Option(help="Kind of task: pair, rank, rate, steps, spans, write or edit.")] = "pair",
     name: Annotated[str | None, typer.Option(help="Name of the task; the kind unless given.")] = None,
     overlap: Annotated[int, typer.Option(min=1, help="How many different annotators judge each question.")] = 1,
-    gold: Annotated[bool, typer.Option(help="The records hold your own preferences: annotators are checked against them.")] = False,
-    guideline: Annotated[Path | None, typer.Option(help="Markdown file that annotators can read while they judge.")] = None,
-    informative: Annotated[bool, typer.Option(help="Give out the pairs in a random order, not in that of the files.")] = False,
+    gold: Annotated[
+        bool, typer.Option(help="The records hold your own preferences: annotators are checked against them.")
+    ] = False,
+    guideline: Annotated[
+        Path | None, typer.Option(help="Markdown file that annotators can read while they judge.")
+    ] = None,
+    informative: Annotated[
+        bool, typer.Option(help="Give out the pairs in a random order, not in that of the files.")
+    ] = False,
     strength: Annotated[bool, typer.Option(help="Ask how much better a response is (pair).")] = True,
     attributes: Annotated[
         str, typer.Option(help="What is rated, such as 'polite, correct' (rate; pair and rank too).")
     ] = "helpful, honest, harmless",
     scale: Annotated[int, typer.Option(help="The highest score; 1 is the lowest (rate).")] = 5,
-    labels: Annotated[str, typer.Option(help="What the lowest and the highest score mean, such as 'poor, excellent' (rate).")] = "",
-    categories: Annotated[str, typer.Option(help="What can be marked in a text (spans).")] = "irrelevant, wrong, incomplete",
-    comments: Annotated[bool, typer.Option(help="Annotators may say what should be better, and correct an answer.")] = False,
+    labels: Annotated[
+        str, typer.Option(help="What the lowest and the highest score mean, such as 'poor, excellent' (rate).")
+    ] = "",
+    categories: Annotated[
+        str, typer.Option(help="What can be marked in a text (spans).")
+    ] = "irrelevant, wrong, incomplete",
+    comments: Annotated[
+        bool, typer.Option(help="Annotators may say what should be better, and correct an answer.")
+    ] = False,
     **reading: Any,
 ) -> None:
     """Add responses to be judged: from `preftune sample`, or any format that Preftune reads.
@@ -78,16 +92,24 @@ def add(
     rows = list(items_of(examples, task))
     if gold:
         rows = [one._replace(gold=own_judgement(example, task)) for one, example in zip(rows, examples, strict=True)]
-    given = lambda option: getattr(context.get_parameter_source(option), "name", "") != "DEFAULT"  # a task keeps its other settings
+    given = lambda option: (
+        getattr(context.get_parameter_source(option), "name", "") != "DEFAULT"
+    )  # a task keeps its other settings
     asked: dict[str, Any] = {"informative": informative, "strength": strength, "scale": scale, "comments": comments}
     asked |= {"attributes": names_in(attributes), "labels": names_in(labels), "categories": names_in(categories)}
     options = {option: value for option, value in asked.items() if given(option)}
     engine = open_database(project)
     pictures.store(engine, ready)
     added = extend(
-        engine, name or task, task, rows, overlap=overlap if given("overlap") else None, options=options, guideline=text,
+        engine,
+        name or task,
+        task,
+        rows,
+        overlap=overlap if given("overlap") else None,
+        options=options,
+        guideline=text,
         source=", ".join(Path(file).name for file in files),
-    )  # fmt: skip
+    )
     judges = plural("{n} annotator judges each", "{n} annotators judge each", added.overlap)
     line = plural("{n} question added to {project}", "{n} questions added to {project}", added.new, project)
     say(line + (t(", {n} were there already", added.known) if added.known else "") + t("; {judges}.", judges))
@@ -134,7 +156,13 @@ def import_judgements(
     parts = [t("{new} judgements of {people} annotators added to {project}", new, people, project)]
     parts += [t("{n} were there already", known)] if known else []
     if reasons := found.left_out:
-        parts.append(t("{n} left out ({reasons})", reasons.total(), listed(t(reason) + f": {n}" for reason, n in reasons.most_common())))
+        parts.append(
+            t(
+                "{n} left out ({reasons})",
+                reasons.total(),
+                listed(t(reason) + f": {n}" for reason, n in reasons.most_common()),
+            )
+        )
     say(listed(parts) + t("; {n} read", len(found.judged) + reasons.total()))
 
 
@@ -143,7 +171,11 @@ def own_judgement(example: Example, kind: str) -> dict[str, Any]:
     from preftune.data.formats.order import ordering
 
     scores = [one for one in ordering(example) if one is not None]
-    if kind not in ("pair", "rank") or len(example.responses) > (2 if kind == "pair" else 9) or len(scores) < len(example.responses):
+    if (
+        kind not in ("pair", "rank")
+        or len(example.responses) > (2 if kind == "pair" else 9)
+        or len(scores) < len(example.responses)
+    ):
         fix = "Give records with two ranked responses for --task pair, or up to nine for --task rank."
         raise UserError("no preference of your own to check annotators against", where=example.where, fix=fix)
     best = max(scores)
@@ -155,17 +187,25 @@ def own_judgement(example: Example, kind: str) -> dict[str, Any]:
 @options.reads_data
 def generate(
     questions: Annotated[
-        list[str], typer.Argument(metavar="FILE", help="Questions: a text file with one on each line, or any table.", show_default=False)
+        list[str],
+        typer.Argument(
+            metavar="FILE", help="Questions: a text file with one on each line, or any table.", show_default=False
+        ),
     ],
     model: Annotated[
-        list[str], typer.Option(help="One or two models: a folder, a Hub id, smollm2, or https://HOST/v1#MODEL.", show_default=False)
+        list[str],
+        typer.Option(
+            help="One or two models: a folder, a Hub id, smollm2, or https://HOST/v1#MODEL.", show_default=False
+        ),
     ],
     project: Project = PROJECT,
     name: Annotated[str, typer.Option(help="Name of the task.")] = "answers",
     overlap: Annotated[int, typer.Option(min=1, help="How many different annotators judge each pair.")] = 1,
     n: Annotated[
         int | None,
-        typer.Option("-n", min=1, help="Answers of each model. Default: two of one model, else one.", show_default=False),
+        typer.Option(
+            "-n", min=1, help="Answers of each model. Default: two of one model, else one.", show_default=False
+        ),
     ] = None,
     second: Annotated[bool, typer.Option("--second", help="Each question has an answer: write one more.")] = False,
     temperature: options.Temperature = 0.8,
@@ -188,7 +228,9 @@ def generate(
     if len(model) * count + second < 2:
         raise UserError("a pair needs two answers", where="-n", fix="Leave -n out, or give a second --model.")
     if count > 1 and temperature == 0:
-        raise UserError("several answers to a question are all the same at temperature 0", where="--temperature", fix="Give 0.8.")
+        raise UserError(
+            "several answers to a question are all the same at temperature 0", where="--temperature", fix="Give 0.8."
+        )
     names, given = names_of(model), dataset(questions, prompts=not second, **reading).examples
     asked = [replace(one, responses=()) for one in given] if second else given
     engine = open_database(project)
@@ -201,8 +243,12 @@ def generate(
     written = [*(given if second else ()), *formats.read(files, on_error="skip").examples]
     pairs, equal = without_equal(items_of(merged(written), "pair"), "pair")
     if not pairs:
-        raise UserError("all answers to the same question are equal, so there is nothing to judge", fix="Raise --temperature.")
+        raise UserError(
+            "all answers to the same question are equal, so there is nothing to judge", fix="Raise --temperature."
+        )
     added = extend(engine, name, "pair", pairs, overlap=overlap)
     left_out = t(", {n} left out, as both answers were equal", equal) if equal else ""
-    line = plural("{n} pair of answers added to {project}", "{n} pairs of answers added to {project}", added.new, project)
+    line = plural(
+        "{n} pair of answers added to {project}", "{n} pairs of answers added to {project}", added.new, project
+    )
     say(line + left_out + t(". Judge them: preftune app"))

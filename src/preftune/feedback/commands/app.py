@@ -21,11 +21,15 @@ if TYPE_CHECKING:
 @command("preftune app", "preftune app ./project --port 8080")
 def app(
     project: Annotated[str, typer.Argument(help="Folder of the project, or a postgresql:// URL.")] = PROJECT,
-    host: Annotated[str, typer.Option(help="Address to listen on; other than this machine's own needs HTTPS.")] = "127.0.0.1",
+    host: Annotated[
+        str, typer.Option(help="Address to listen on; other than this machine's own needs HTTPS.")
+    ] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=1, max=65535, help="Port to listen on.")] = 8000,
     chat: Annotated[
         list[str] | None,
-        typer.Option(metavar="MODEL", help="Let people chat with two hidden models: folders, Hub ids, or https://HOST/v1#MODEL."),
+        typer.Option(
+            metavar="MODEL", help="Let people chat with two hidden models: folders, Hub ids, or https://HOST/v1#MODEL."
+        ),
     ] = None,
     runs: Annotated[Path, typer.Option(help="Folder of your trainings and their models.")] = Path("runs"),
     certificate: Annotated[Path | None, typer.Option(help="TLS certificate (PEM), for HTTPS.")] = None,
@@ -34,7 +38,9 @@ def app(
         bool, typer.Option(help="Allow plain HTTP from other machines, for instance behind a proxy with HTTPS.")
     ] = False,
     no_browser: Annotated[bool, typer.Option("--no-browser", help="Do not open a browser.")] = False,
-    no_training: Annotated[bool, typer.Option("--no-training", help="Let nobody start trainings here, for a shared server.")] = False,
+    no_training: Annotated[
+        bool, typer.Option("--no-training", help="Let nobody start trainings here, for a shared server.")
+    ] = False,
 ) -> None:
     """Open the web app: people judge responses, and a model learns from it."""
     require("fastapi", "uvicorn", "sqlalchemy")
@@ -49,18 +55,27 @@ def app(
     from preftune.feedback.database import open_database
     from preftune.runs.manifest import redact
 
-    local = host == "localhost" or ((host.replace(".", "").isdigit() or ":" in host) and ipaddress.ip_address(host).is_loopback)
+    local = host == "localhost" or (
+        (host.replace(".", "").isdigit() or ":" in host) and ipaddress.ip_address(host).is_loopback
+    )
     if not local and certificate is None and not insecure_http:
         fix = "Give --certificate and --key, or --insecure-http if a proxy in front of it has HTTPS."
         raise UserError("passwords would travel unprotected", where=f"--host {host}", fix=fix)
     speakers = _speakers(chat) if chat else {}
     require_port(host, port)
     engine = open_database(project)
-    command = shlex.join(["preftune", *redact(sys.argv[1:])])  # pages show it, and a database's address may have a password
+    command = shlex.join(
+        ["preftune", *redact(sys.argv[1:])]
+    )  # pages show it, and a database's address may have a password
     site = create_apps(
-        engine, secure=certificate is not None, runs=runs, speakers=speakers, may_train=not no_training, command=command,
+        engine,
+        secure=certificate is not None,
+        runs=runs,
+        speakers=speakers,
+        may_train=not no_training,
+        command=command,
         port=port if local else None,
-    )  # fmt: skip
+    )
     address = f"{'https' if certificate else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
     names = site.names()
     if people.first_admin(engine) is not None:
@@ -79,7 +94,9 @@ def app(
         say(t("Administrators can start trainings on this machine. To forbid it: --no-training"))
     if local and not no_browser and _has_browser():
         threading.Thread(target=_open_browser, args=(host, port, address), daemon=True).start()
-    uvicorn.run(site, host=host, port=port, log_level="warning", server_header=False, ssl_certfile=certificate, ssl_keyfile=key)
+    uvicorn.run(
+        site, host=host, port=port, log_level="warning", server_header=False, ssl_certfile=certificate, ssl_keyfile=key
+    )
 
 
 def _has_browser() -> bool:
@@ -113,7 +130,9 @@ def _speakers(models: list[str]) -> dict[str, Speaker]:
 
     found = dict(map(speaker, models))
     if len(found) < max(2, len(models)):
-        raise UserError("two different models are needed", where="--chat", fix="Give --chat twice, with models of different names.")
+        raise UserError(
+            "two different models are needed", where="--chat", fix="Give --chat twice, with models of different names."
+        )
     return found
 
 

@@ -20,7 +20,9 @@ def invite(
     project: Project = PROJECT,
     role: Annotated[str, typer.Option(help="annotator, adjudicator, viewer or admin.")] = "annotator",
     days: Annotated[int, typer.Option(min=1, max=366, help="Days for which the links work.")] = 14,
-    again: Annotated[bool, typer.Option(help="Make new links for people who have accounts, as after a lost password.")] = False,
+    again: Annotated[
+        bool, typer.Option(help="Make new links for people who have accounts, as after a lost password.")
+    ] = False,
     address: Address = "http://127.0.0.1:8000",
 ) -> None:
     """Invite people to judge: print a link for each, which works once."""
@@ -29,13 +31,17 @@ def invite(
     from preftune.feedback.database import open_database, open_existing
 
     if role not in people.ROLES:
-        raise UserError(t("there is no role called {name!r}", role), where="--role", fix=t("Use {roles}.", ", ".join(people.ROLES)))
+        raise UserError(
+            t("there is no role called {name!r}", role), where="--role", fix=t("Use {roles}.", ", ".join(people.ROLES))
+        )
     if again:
         engine = open_existing(project)
         known = {one.name: one.id for one in people.members(engine)}
         if unknown := [name for name in names if name not in known]:
             raise UserError(
-                t("nobody is called {unknown!r}", unknown[0]), where=project, fix=t("Known: {known}.", ", ".join(known) or t("nobody"))
+                t("nobody is called {unknown!r}", unknown[0]),
+                where=project,
+                fix=t("Known: {known}.", ", ".join(known) or t("nobody")),
             )
         invitations = [people.invite_again(engine, known[name], days=days) for name in names]
     else:
@@ -45,7 +51,9 @@ def invite(
     say(t("These links are shown only now."))
 
 
-def show_people(project: Annotated[str, typer.Argument(help="Folder of the project, or a postgresql:// URL.")] = PROJECT) -> None:
+def show_people(
+    project: Annotated[str, typer.Argument(help="Folder of the project, or a postgresql:// URL.")] = PROJECT,
+) -> None:
     """List everybody with their role and how much they judged."""
     require("sqlalchemy")
     from rich.table import Table
@@ -81,7 +89,11 @@ def token(
         return
     admin = people.first_admin(engine)
     if admin is None:
-        raise UserError("the project has no administrator yet", where=project, fix="Run preftune app, and open the link that it prints.")
+        raise UserError(
+            "the project has no administrator yet",
+            where=project,
+            fix="Run preftune app, and open the link that it prints.",
+        )
     say(people.create_token(engine, name, admin))
     progress_console().print("Store it now: it is not shown again.")
 
@@ -102,7 +114,9 @@ def withdraw(
     known = {one.name: one for one in members(engine)}
     if name not in known:
         raise UserError(
-            t("there is no annotator called {name!r}", name), where=project, fix=t("Known: {known}.", ", ".join(known) or t("nobody"))
+            t("there is no annotator called {name!r}", name),
+            where=project,
+            fix=t("Known: {known}.", ", ".join(known) or t("nobody")),
         )
     people.set_disabled(engine, known[name].id, True, None)
     affected = affected_runs(runs, project_id(engine), people.judgements_by(engine, known[name].id))
@@ -111,5 +125,7 @@ def withdraw(
         + (t("Models in {runs} to train again:", runs) if affected else t("No model in {runs} used them.", runs))
     )
     for one in affected:
-        about = t("uses the model of {run}", one.through) if one.through else t("learned from {n} of them", one.judgements)
+        about = (
+            t("uses the model of {run}", one.through) if one.through else t("learned from {n} of them", one.judgements)
+        )
         say(t("  {run}: {about}", one.run, about))

@@ -52,17 +52,31 @@ def _show(found: ProjectReport) -> None:
         console.print(listed((*title, ranked.sentence, *doubt), " "))
     if found.mostly_by and not found.best:
         name, share = found.mostly_by
-        console.print(t("{name} made {share:.0%} of the judgements. Let others judge more to know what they think.", name, share))
+        console.print(
+            t("{name} made {share:.0%} of the judgements. Let others judge more to know what they think.", name, share)
+        )
     for ladder in (ranked.ladder for ranked in found.rankings if ranked.ladder):
         table = Table("rank", "model", "rating", "95% interval", "judgements", title="Which model people prefer")
         for one in ladder.ratings:
             rank = f"{one.best_rank}" if one.best_rank == one.worst_rank else f"{one.best_rank}-{one.worst_rank}"
-            table.add_row(rank, one.model, f"{one.points:.0f}", t("{low:.0f} to {high:.0f}", one.low, one.high), str(one.judgements))
+            table.add_row(
+                rank,
+                one.model,
+                f"{one.points:.0f}",
+                t("{low:.0f} to {high:.0f}", one.low, one.high),
+                str(one.judgements),
+            )
         console.print(table)
         for effect in ladder.effects:
             known = effect.high - effect.low < WIDE
             console.print(
-                t("{name}: {value:+.2f} log-odds ({low:+.2f} to {high:+.2f})", t(effect.name), effect.value, effect.low, effect.high)
+                t(
+                    "{name}: {value:+.2f} log-odds ({low:+.2f} to {high:+.2f})",
+                    t(effect.name),
+                    effect.value,
+                    effect.low,
+                    effect.high,
+                )
                 if known
                 else t("{name}: too few judgements to say", t(effect.name))
             )
@@ -71,7 +85,9 @@ def _show(found: ProjectReport) -> None:
         for mean in found.means:
             if mean.about == about:
                 interval = t("{low:.2f} to {high:.2f}", mean.low, mean.high) if mean.low == mean.low else "-"
-                table.add_row(mean.model or t("no name"), t(mean.attribute), f"{mean.value:.2f}", interval, str(mean.judgements))
+                table.add_row(
+                    mean.model or t("no name"), t(mean.attribute), f"{mean.value:.2f}", interval, str(mean.judgements)
+                )
         if table.row_count:
             console.print(table)
     if found.agreements:
@@ -79,11 +95,15 @@ def _show(found: ProjectReport) -> None:
         for agreed in found.agreements:
             alpha = f"{agreed.alpha:.2f}" if agreed.has_alpha else "-"
             interval = t("{low:.2f} to {high:.2f}", agreed.low, agreed.high) if agreed.low == agreed.low else "-"
-            about = t("{about}: {attribute}", t(agreed.about), agreed.attribute) if agreed.attribute else t(agreed.about)
+            about = (
+                t("{about}: {attribute}", t(agreed.about), agreed.attribute) if agreed.attribute else t(agreed.about)
+            )
             table.add_row(about, str(agreed.items), f"{agreed.raw:.0%}", alpha, interval)
         console.print(table)
     if found.disputes and (total := found.disputes.decided + found.disputes.waiting):
-        apart = plural("People contradict each other on {n} question.", "People contradict each other on {n} questions.", total)
+        apart = plural(
+            "People contradict each other on {n} question.", "People contradict each other on {n} questions.", total
+        )
         decided = plural("{n} of them is decided.", "{n} of them are decided.", found.disputes.decided)
         console.print(listed((apart, decided) if found.disputes.decided else (apart,), " "))
     if found.annotators:
@@ -91,7 +111,9 @@ def _show(found: ProjectReport) -> None:
         for who in found.annotators:
             seconds = "-" if who.seconds is None else f"{who.seconds:.0f}"
             same = "-" if who.with_others is None else f"{who.with_others:.0%}"
-            people.add_row(who.name, str(who.judgements), same, f"{who.reliability:.2f}", seconds, listed(map(t, who.flags), "; "))
+            people.add_row(
+                who.name, str(who.judgements), same, f"{who.reliability:.2f}", seconds, listed(map(t, who.flags), "; ")
+            )
         console.print(people)
     for note in found.notes:
         console.print(note)
@@ -100,16 +122,22 @@ def _show(found: ProjectReport) -> None:
 def export(
     output: Annotated[
         Path,
-        typer.Argument(help="File to write: .jsonl or .json for training, .xlsx or .csv for single judgements.", show_default=False),
+        typer.Argument(
+            help="File to write: .jsonl or .json for training, .xlsx or .csv for single judgements.", show_default=False
+        ),
     ],
     project: Project = PROJECT,
     task: Annotated[str | None, typer.Option(help="Name of one task; all unless given.")] = None,
     aggregate: Annotated[
-        str, typer.Option(help="How votes become one preference: soft, majority, weighted (by reliability) or adjudicated.")
+        str,
+        typer.Option(help="How votes become one preference: soft, majority, weighted (by reliability) or adjudicated."),
     ] = "soft",
     to: Annotated[str, typer.Option(help="Format: preftune, trl, paddlenlp and others.")] = "preftune",
     own_answers: Annotated[
-        bool, typer.Option("--own-answers", help="Also learn from votes on the answers of a model that was trained on this project.")
+        bool,
+        typer.Option(
+            "--own-answers", help="Also learn from votes on the answers of a model that was trained on this project."
+        ),
     ] = False,
     newest_guideline: Annotated[
         bool, typer.Option("--newest-guideline", help="Leave out what people judged before the guideline changed.")
@@ -132,7 +160,9 @@ def export(
         return
     records, unused = records_of(snapshot(engine), task, way, own_answers, newest_guideline)
     if not records:
-        raise UserError("there is nothing to export yet", where=project, fix="Judge some questions first: preftune app.")
+        raise UserError(
+            "there is nothing to export yet", where=project, fix="Judge some questions first: preftune app."
+        )
     formats.write(records, output, to)
     pictures.write(engine, records, output.parent)
     say(plural("{n} record in {output}", "{n} records in {output}", len(records), output))
@@ -141,7 +171,9 @@ def export(
 
 
 def backup(
-    output: Annotated[Path, typer.Argument(metavar="FILE", help="File to write, such as feedback-monday.sqlite.", show_default=False)],
+    output: Annotated[
+        Path, typer.Argument(metavar="FILE", help="File to write, such as feedback-monday.sqlite.", show_default=False)
+    ],
     project: Project = PROJECT,
 ) -> None:
     """Copy the whole project to a file, also while people judge. To restore it, open it: preftune app FILE."""

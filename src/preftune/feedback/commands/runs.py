@@ -19,7 +19,9 @@ app = Commands(
     epilog=examples("preftune runs list", "preftune runs stop model-1", "preftune runs continue model-1"),
 )
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the run, as `preftune runs list` shows it.", show_default=False)]
+Name = Annotated[
+    str, typer.Argument(metavar="NAME", help="Name of the run, as `preftune runs list` shows it.", show_default=False)
+]
 Folder = Annotated[Path, typer.Option("--runs", help="Folder of the runs.")]
 
 

@@ -14,11 +14,17 @@ from preftune.errors import UserError
 from preftune.language import t
 
 
-@command("preftune serve runs/dpo", "preftune serve runs/dpo smollm2 --port 8080", "preftune serve runs/dpo --facts documents")
+@command(
+    "preftune serve runs/dpo",
+    "preftune serve runs/dpo smollm2 --port 8080",
+    "preftune serve runs/dpo --facts documents",
+)
 def serve(
     models: Annotated[
         list[str],
-        typer.Argument(metavar="RUN...", help="Runs, or any models: folders, Hub ids, .gguf files or smollm2.", show_default=False),
+        typer.Argument(
+            metavar="RUN...", help="Runs, or any models: folders, Hub ids, .gguf files or smollm2.", show_default=False
+        ),
     ],
     port: Annotated[int, typer.Option(min=1, max=65535, help="Port to listen on.")] = 8001,
     facts: options.Facts = None,
@@ -46,7 +52,9 @@ def serve(
     found = [str(final_model(Path(word).expanduser())) if Path(word).expanduser().is_dir() else word for word in models]
     judges = [word for word in found if is_reward_model(locate(word))]
     if len(judges) > 1:
-        raise UserError("a server answers with one reward model", where=judges[1], fix="Serve each at a --port of its own.")
+        raise UserError(
+            "a server answers with one reward model", where=judges[1], fix="Serve each at a --port of its own."
+        )
     words = [word for word in found if word not in judges]
     names = [name_of(word) for word in words]
     if len({*names}) < len(names):
@@ -55,9 +63,17 @@ def serve(
     if len(served) < len(words):
         raise UserError("two models have the same name", where="RUN", fix="Give models in folders of different names.")
     if served:
-        say(t("Models: {names}\nAddress for OpenAI clients, with any key: http://127.0.0.1:{port}/v1", ", ".join(served), port))
+        say(
+            t(
+                "Models: {names}\nAddress for OpenAI clients, with any key: http://127.0.0.1:{port}/v1",
+                ", ".join(served),
+                port,
+            )
+        )
         elsewhere = hub_name(words[0]) or words[0]
-        command = next(way for way in ways(elsewhere, next(iter(served))) if way.name == "vLLM").commands.partition("\n")[0]
+        command = next(way for way in ways(elsewhere, next(iter(served))) if way.name == "vLLM").commands.partition(
+            "\n"
+        )[0]
         say(t("Each model is loaded at its first question. For many users at once: {command}", command))
     judge = None
     if judges:

@@ -45,7 +45,12 @@ def as_exported(tool: str, where: str) -> Iterator[None]:
     except UserError as error:
         raise Unclear(error.what, where=error.where, fix=error.fix) from None
     except (AttributeError, IndexError, KeyError, TypeError, ValueError) as error:
-        what = t("something is missing or changed in this export of {tool} ({kind}: {error})", tool, type(error).__name__, error)
+        what = t(
+            "something is missing or changed in this export of {tool} ({kind}: {error})",
+            tool,
+            type(error).__name__,
+            error,
+        )
         raise UserError(what, where=where, fix="Export it again, and import the file as it is.") from error
 
 
@@ -106,7 +111,9 @@ class ToolAnswer(NamedTuple):
 
     def judged(self, kind: str, value: Mapping[str, Any], *numbers: int) -> Judgement:
         """The answer as a judgement of the responses with these numbers, or of all."""
-        return Judgement(kind, self.content.item(*numbers), self.annotator, value, self.seconds, self.time, self.question)
+        return Judgement(
+            kind, self.content.item(*numbers), self.annotator, value, self.seconds, self.time, self.question
+        )
 
     def ranked(self, ranks: Sequence[float]) -> Judgement:
         """A ranking of all responses, 1 is the best; of two responses it is a pair."""
@@ -131,7 +138,9 @@ class ToolAnswer(NamedTuple):
         attributes = list(dict.fromkeys(name for _, name in points))
         if len(points) < len(numbers) * len(attributes):
             return "ratings of some responses only"
-        return self.judged("rate", {"scores": [{name: points[number, name] for name in attributes} for number in numbers]}, *numbers)
+        return self.judged(
+            "rate", {"scores": [{name: points[number, name] for name in attributes} for number in numbers]}, *numbers
+        )
 
 
 class Unclear(UserError):
@@ -224,13 +233,17 @@ class Contents:
         if names := tuple(name for name in self._responses if name in row) or tuple(responses.values()):
             of = {column: models.get(side) for side, column in responses.items()}
             return self._read(row, names, [of.get(name) for name in names])
-        single = next((plain[name] for name in column_names("response") if isinstance(row.get(plain.get(name, "")), str)), None)
+        single = next(
+            (plain[name] for name in column_names("response") if isinstance(row.get(plain.get(name, "")), str)), None
+        )
         model = next((plain[name] for name in column_names("model") if name in plain), None)
         return self._read(row, (single,), (model,)) if single else ((), (), ())
 
     def _read(self, row: Row, names: Sequence[str], models: Sequence[str | None]) -> Any:
         self._used |= dict.fromkeys(names, "response") | {model: "model" for model in models if model}
-        named = (row[model] if model else name if is_model(name) else None for name, model in zip(names, models, strict=True))
+        named = (
+            row[model] if model else name if is_model(name) else None for name, model in zip(names, models, strict=True)
+        )
         said = tuple(None if is_missing(model) else str(model).strip() for model in named)
         return tuple(names), tuple(_response(row[name]) for name in names), said
 
@@ -243,7 +256,9 @@ class Contents:
             except UserError as error:
                 fix = "Say which one it is: --columns '{prompt: COLUMN}'"
                 raise (
-                    error if self._columns else UserError(t("no prompt among the columns {row}", ", ".join(row)), where=where, fix=fix)
+                    error
+                    if self._columns
+                    else UserError(t("no prompt among the columns {row}", ", ".join(row)), where=where, fix=fix)
                 ) from None
         record = self._prompts.record(self._bare(row), responses=False)
         return "" if isinstance(record, Dropped) else record.plain_prompt
@@ -272,7 +287,11 @@ def _response(value: Any) -> str:
 
 
 def _is_list(value: Any) -> bool:
-    return isinstance(value, list) and bool(value) and all(isinstance(item, str) or _text(item) is not None for item in value)
+    return (
+        isinstance(value, list)
+        and bool(value)
+        and all(isinstance(item, str) or _text(item) is not None for item in value)
+    )
 
 
 def _text(item: Any) -> str | None:
@@ -282,7 +301,12 @@ def _text(item: Any) -> str | None:
     if not isinstance(item, Mapping):
         return None
     return next(
-        (item[name] for name in ("text", "body", "response", "content", "html", "action", "title") if isinstance(item.get(name), str)), None
+        (
+            item[name]
+            for name in ("text", "body", "response", "content", "html", "action", "title")
+            if isinstance(item.get(name), str)
+        ),
+        None,
     )
 
 

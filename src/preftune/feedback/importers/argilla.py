@@ -10,13 +10,33 @@ from preftune.data.formats.recognise import is_of_argilla_1, tool_of
 from preftune.data.tables.dates import time_of
 from preftune.data.tables.people import name_of
 from preftune.data.tables.values import structure
-from preftune.feedback.importers.answers import OTHER, SKIPPED, Contents, Outcome, Told, ToolAnswer, as_exported, in_words
+from preftune.feedback.importers.answers import (
+    OTHER,
+    SKIPPED,
+    Contents,
+    Outcome,
+    Told,
+    ToolAnswer,
+    as_exported,
+    in_words,
+)
 from preftune.feedback.importers.settings import Settings
 from preftune.feedback.judgements import UNKNOWN
 
 NAME = "Argilla"
 _STATES = {"draft": "drafts", "discarded": "discarded", "pending": "drafts"}
-_ABOUT = ("id", "external_id", "status", "_server_id", "metadata", "suggestions", "responses", "vectors", "inserted_at", "updated_at")
+_ABOUT = (
+    "id",
+    "external_id",
+    "status",
+    "_server_id",
+    "metadata",
+    "suggestions",
+    "responses",
+    "vectors",
+    "inserted_at",
+    "updated_at",
+)
 _NO_STATUS = (
     "This export does not say which answers were submitted, so drafts and discarded ones are among them. "
     "Export with dataset.records(with_responses=True).to_datasets().to_json(FILE)."
@@ -36,7 +56,9 @@ class _Said(NamedTuple):
 def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
     """The submitted answers in the records."""
     records = [
-        (row.where, {k: _cell(v) for k, v in row.row.items()}) for row in rows if isinstance(row.row, Mapping) and tool_of(row.row) == NAME
+        (row.where, {k: _cell(v) for k, v in row.row.items()})
+        for row in rows
+        if isinstance(row.row, Mapping) and tool_of(row.row) == NAME
     ]
     contents = Contents([_fields(record) for _, record in records], settings.columns)
     outcomes, words, states = list[Outcome](), list[ToolAnswer](), set[str | None]()
@@ -45,14 +67,18 @@ def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
             said = [one._replace(status=one.status and one.status.strip().lower()) for one in _answers(record)]
             said = [one for one in said if one.value is not None or one.status is not None]
             states |= {one.status for one in said}
-            outcomes += [_STATES.get(str(one.status), str(one.status)) for one in said if one.status not in (None, "submitted")]
+            outcomes += [
+                _STATES.get(str(one.status), str(one.status)) for one in said if one.status not in (None, "submitted")
+            ]
             outcomes += [] if said else ["nobody has judged it"]
             by_user: dict[str, list[_Said]] = {}
             for one in said:
                 if one.status in (None, "submitted"):
                     by_user.setdefault(name_of(one.user) or UNKNOWN, []).append(one)
             for user, answers in by_user.items():
-                asked = ToolAnswer(where, "", contents.of(_fields(record), where), user, None, None, time_of(answers[0].time))
+                asked = ToolAnswer(
+                    where, "", contents.of(_fields(record), where), user, None, None, time_of(answers[0].time)
+                )
                 outcomes += _of_user(answers, asked, words)
     return Told(outcomes + list(in_words(words)), contents.account(), (_NO_STATUS,) if None in states else ())
 
@@ -99,7 +125,10 @@ def _answers(record: Mapping[str, Any]) -> Iterator[_Said]:
     responses = record.get("responses")
     if isinstance(responses, Mapping):
         for question, answers in responses.items():
-            yield from (_Said(question, answer.get("value"), answer.get("user_id"), answer.get("status")) for answer in answers or ())
+            yield from (
+                _Said(question, answer.get("value"), answer.get("user_id"), answer.get("status"))
+                for answer in answers or ()
+            )
     elif isinstance(responses, list):
         for answer in responses:
             values = answer.get("values") or {}
@@ -113,7 +142,9 @@ def _answers(record: Mapping[str, Any]) -> Iterator[_Said]:
         if name.endswith(".responses") and values:
             users = record.get(f"{name}.users") or [None] * len(values)
             states = record.get(f"{name}.status") or [None] * len(values)
-            yield from (_Said(name.removesuffix(".responses"), *answer) for answer in zip(values, users, states, strict=True))
+            yield from (
+                _Said(name.removesuffix(".responses"), *answer) for answer in zip(values, users, states, strict=True)
+            )
         elif is_of_argilla_1(values):
             yield from (_Said(name, answer["value"], answer["user_id"], answer["status"]) for answer in values)
 
@@ -122,8 +153,19 @@ def _fields(record: Mapping[str, Any]) -> Mapping[str, Any]:
     """What was judged: the record without the answers and a model's suggestions."""
     if isinstance(record.get("fields"), Mapping):
         return record["fields"]
-    ends = (".responses", ".responses.users", ".responses.status", ".suggestion", ".suggestion.score", ".suggestion.agent")
-    return {name: value for name, value in record.items() if name not in _ABOUT and not name.endswith(ends) and not is_of_argilla_1(value)}
+    ends = (
+        ".responses",
+        ".responses.users",
+        ".responses.status",
+        ".suggestion",
+        ".suggestion.score",
+        ".suggestion.agent",
+    )
+    return {
+        name: value
+        for name, value in record.items()
+        if name not in _ABOUT and not name.endswith(ends) and not is_of_argilla_1(value)
+    }
 
 
 def _cell(value: Any) -> Any:

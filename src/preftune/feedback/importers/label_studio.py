@@ -33,7 +33,14 @@ NAME = "Label Studio"
 _ABOUT_MIN = {"annotator", "annotation_id", "lead_time"}
 _MIN = {*_ABOUT_MIN, "id", "created_at", "updated_at", "agreement"}
 """Columns of JSON-MIN and CSV that are neither data nor answers."""
-_TYPES = {"selected": "pairwise", "rating": "rating", "number": "number", "ranker": "ranker", "choices": "choices", "labels": "labels"}
+_TYPES = {
+    "selected": "pairwise",
+    "rating": "rating",
+    "number": "number",
+    "ranker": "ranker",
+    "choices": "choices",
+    "labels": "labels",
+}
 _ASK = (
     "Export as JSON, or add the labelling configuration (Settings > Labeling Interface > Code) as a file: "
     "preftune feedback import EXPORT CONFIG.xml"
@@ -42,7 +49,11 @@ _ASK = (
 
 def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
     """The judgements in a project's tasks. Raises UserError where nothing says which response was on the left."""
-    tasks = [(row.where, _task(row.row, settings)) for row in rows if isinstance(row.row, Mapping) and tool_of(row.row) == NAME]
+    tasks = [
+        (row.where, _task(row.row, settings))
+        for row in rows
+        if isinstance(row.row, Mapping) and tool_of(row.row) == NAME
+    ]
     compared = next((names for names in settings.controls.values() if len(names) > 1), [])
     shown = [settings.objects[name] for name in compared if name in settings.objects]
     contents = Contents([task["data"] for _, task in tasks], settings.columns, shown)
@@ -114,18 +125,29 @@ class _Reader:
     def _about(self, result: Mapping[str, Any]) -> list[str]:
         """The columns, or else the objects on the page, that an answer is about."""
         named = result.get("to_name") or ""
-        names = self._settings.controls.get(str(result.get("from_name"))) or (named.split(",") if isinstance(named, str) else named)
+        names = self._settings.controls.get(str(result.get("from_name"))) or (
+            named.split(",") if isinstance(named, str) else named
+        )
         return [self._settings.objects.get(name.strip(), name.strip()) for name in names if name.strip()]
 
     def _left(self, result: Mapping[str, Any], content: Content, where: str) -> int:
         """The number of the response on the left: the first in the control's `toName`."""
         columns, about = list(map(plain_name, content.names)), list(map(plain_name, self._about(result)))
-        known = next((abs(place - columns.index(name)) for place, name in enumerate(about[:2]) if name in columns), None)
-        if known is None and len(about) == 2 and all(marks := [mark(name).zfill(3) for name in about]) and marks[0] != marks[1]:
+        known = next(
+            (abs(place - columns.index(name)) for place, name in enumerate(about[:2]) if name in columns), None
+        )
+        if (
+            known is None
+            and len(about) == 2
+            and all(marks := [mark(name).zfill(3) for name in about])
+            and marks[0] != marks[1]
+        ):
             known = int(marks[0] > marks[1])
         if known is None:
             raise UserError("Label Studio's export does not say which response was on the left", where=where, fix=_ASK)
-        self.notes[t("Label Studio's left is {left}, its right {right}.", content.names[known], content.names[1 - known])] = None
+        self.notes[
+            t("Label Studio's left is {left}, its right {right}.", content.names[known], content.names[1 - known])
+        ] = None
         return known
 
     def _which(self, result: Mapping[str, Any], content: Content) -> int | None:
@@ -148,9 +170,14 @@ def _task(row: Mapping[str, Any], settings: Settings) -> Mapping[str, Any]:
     for name, value in row.items():
         value = structure(value) or value if isinstance(value, str) else value
         items = value if isinstance(value, list) else [value]
-        kinds = [next((kind for key, kind in _TYPES.items() if key in item), "") if isinstance(item, Mapping) else "" for item in items]
+        kinds = [
+            next((kind for key, kind in _TYPES.items() if key in item), "") if isinstance(item, Mapping) else ""
+            for item in items
+        ]
         if all(kinds) and kinds:
-            results += [{"from_name": name, "type": kind, "value": item} for kind, item in zip(kinds, items, strict=True)]
+            results += [
+                {"from_name": name, "type": kind, "value": item} for kind, item in zip(kinds, items, strict=True)
+            ]
         elif value in ("left", "right"):
             results.append({"from_name": name, "type": "pairwise", "value": {"selected": value}})
         elif name in settings.controls and value:

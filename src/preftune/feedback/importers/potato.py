@@ -46,10 +46,16 @@ def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
     data = {
         name_of(row[key]): (where, {name: value for name, value in row.items() if name != key})
         for where, row in rows
-        if isinstance(row, Mapping) and not _ANSWERS & row.keys() and (key := next(filter(is_id, row), None)) is not None
+        if isinstance(row, Mapping)
+        and not _ANSWERS & row.keys()
+        and (key := next(filter(is_id, row), None)) is not None
     }
     states = [(where, row) for where, row in rows if isinstance(row, Mapping) and tool_of(row) == NAME]
-    schemes = {str(scheme.get("name")): scheme for scheme in settings.potato.get("annotation_schemes") or () if isinstance(scheme, Mapping)}
+    schemes = {
+        str(scheme.get("name")): scheme
+        for scheme in settings.potato.get("annotation_schemes") or ()
+        if isinstance(scheme, Mapping)
+    }
     shown = [scheme[key] for scheme in schemes.values() for key in ("items_key", "steps_key") if key in scheme]
     shown += [about["text_key"]] if "context_key" in about and "text_key" in about else []
     contents = Contents([row for _, row in data.values()], settings.columns, shown[:1])
@@ -58,14 +64,18 @@ def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
     for where, state in states:
         for key in dict.fromkeys((*state[_LABELS], *(state.get("instance_id_to_span_to_value") or {}))):
             if not data:
-                raise UserError(t("item {key} is in none of the files", key), where=where, fix="Name the project's data file too.")
+                raise UserError(
+                    t("item {key} is in none of the files", key), where=where, fix="Name the project's data file too."
+                )
             if key not in data:
                 outcomes.append("its item is in none of the files")
                 continue
             with as_exported(NAME, where):
                 content = contents.of(data[key][1], data[key][0])
                 spent = ((state.get("instance_id_to_behavioral_data") or {}).get(key) or {}).get("total_time_ms")
-                asked = ToolAnswer(where, "", content, name_of(state.get("user_id")) or UNKNOWN, None, spent / 1000 if spent else None)
+                asked = ToolAnswer(
+                    where, "", content, name_of(state.get("user_id")) or UNKNOWN, None, spent / 1000 if spent else None
+                )
                 orders = (state.get("instance_id_to_presentation_order") or {}).get(key) or {}
                 outcomes += reader.item(_by_scheme(state[_LABELS].get(key)), orders, asked)
                 outcomes += reader.spans((state.get("instance_id_to_span_to_value") or {}).get(key) or [], asked)
@@ -107,14 +117,18 @@ class _Reader:
         self.compared: list[ToolAnswer] = []
         self.words: list[ToolAnswer] = []
 
-    def item(self, answers: Mapping[str, Mapping[str, Any]], orders: Mapping[str, Any], asked: ToolAnswer) -> Iterator[Outcome]:
+    def item(
+        self, answers: Mapping[str, Mapping[str, Any]], orders: Mapping[str, Any], asked: ToolAnswer
+    ) -> Iterator[Outcome]:
         """What one annotator said of one item."""
         points: dict[tuple[int, str], float] = {}
         for name, said in answers.items():
             scheme, order = self._schemes.get(name, {}), orders.get(name)
             answer = asked._replace(question=name, content=_as_shown(asked.content, order))
             compared = scheme.get("annotation_type") == "pairwise" or not {"selection", "scale_value"}.isdisjoint(said)
-            if compared and (scheme.get("randomize_order") if order is None else not _is_order(order, len(asked.content.texts))):
+            if compared and (
+                scheme.get("randomize_order") if order is None else not _is_order(order, len(asked.content.texts))
+            ):
                 yield "the order on the screen is not recorded"
             elif "scale_value" in said:
                 yield self._on_scale(answer, said["scale_value"])
@@ -122,7 +136,9 @@ class _Reader:
                 self.compared.append(answer._replace(said=said["selection"]))
             elif scheme.get("annotation_type") == "pairwise":
                 dimensions = {key: value for key, value in said.items() if key != "justification"}
-                self.compared += [answer._replace(question=f"{name}: {key}", said=value) for key, value in dimensions.items()]
+                self.compared += [
+                    answer._replace(question=f"{name}: {key}", said=value) for key, value in dimensions.items()
+                ]
             elif "rank_order" in said:
                 yield answer.in_order(_levels(str(said["rank_order"]), asked.content, scheme))
             elif rated_points := _points(name, said, scheme, asked.content):
@@ -136,7 +152,9 @@ class _Reader:
         if is_skip(said):
             return SKIPPED
         if answer.question not in self._middles:
-            raise UserError(t("the middle of the scale {question!r} is not known", answer.question), where=answer.where, fix=_ASK)
+            raise UserError(
+                t("the middle of the scale {question!r} is not known", answer.question), where=answer.where, fix=_ASK
+            )
         off = (number(said) or 0.0) - self._middles[answer.question]
         return answer.judged("pair", pair(int(off > 0) if off else None, abs(off) or None))
 
@@ -154,7 +172,10 @@ class _Reader:
         elif "errors" in blob and len(texts) == 1:
             yield _spans(
                 answer,
-                [{**error, "category": "/".join(filter(None, (error["type"], error.get("subtype"))))} for error in blob["errors"]],
+                [
+                    {**error, "category": "/".join(filter(None, (error["type"], error.get("subtype"))))}
+                    for error in blob["errors"]
+                ],
                 scheme,
             )
         elif isinstance(value, str) and not texts and scheme.get("annotation_type") in (None, "text", "textbox"):
@@ -170,7 +191,9 @@ class _Reader:
         by_scheme: dict[str, list[Row]] = {}
         for span in marked:
             span = span[0] if isinstance(span, list | tuple) else span
-            by_scheme.setdefault(str(span.get("schema", "")), []).append({**span, "category": span.get("name") or span.get("label")})
+            by_scheme.setdefault(str(span.get("schema", "")), []).append(
+                {**span, "category": span.get("name") or span.get("label")}
+            )
         for name, spans in by_scheme.items():
             answer = asked._replace(question=name)
             yield _spans(answer, spans, self._schemes.get(name, {})) if len(asked.content.texts) == 1 else OTHER
@@ -186,7 +209,9 @@ def _as_shown(content: Content, order: Any) -> Content:
     if not _is_order(order, len(content.texts)):
         return content
     numbers = [int(n) for n in order]
-    return content._replace(texts=tuple(content.texts[n] for n in numbers), models=tuple(content.models[n] for n in numbers))
+    return content._replace(
+        texts=tuple(content.texts[n] for n in numbers), models=tuple(content.models[n] for n in numbers)
+    )
 
 
 def _levels(order: str, content: Content, scheme: Row) -> list[list[str]]:
@@ -195,7 +220,14 @@ def _levels(order: str, content: Content, scheme: Row) -> list[list[str]]:
     known = sorted({*labels, *content.texts, *content.names}, key=len, reverse=True)
     levels: list[list[str]] = [[]]
     while order := order.strip():
-        name = next((label for label in known if order.startswith(label) and order[len(label) :].lstrip()[:1] in ("", ",", "=")), None)
+        name = next(
+            (
+                label
+                for label in known
+                if order.startswith(label) and order[len(label) :].lstrip()[:1] in ("", ",", "=")
+            ),
+            None,
+        )
         name = order.replace("=", ",").partition(",")[0] if name is None else name
         levels[-1].append(name.strip())
         rest = order[len(name) :].lstrip()
@@ -207,7 +239,9 @@ def _levels(order: str, content: Content, scheme: Row) -> list[list[str]]:
 def _points(name: str, said: Mapping[str, Any], scheme: Row, content: Content) -> dict[tuple[int, str], float]:
     """The points in an answer; none where it has none. Likert scales have the point chosen as the label's name."""
     kind = scheme.get("annotation_type")
-    if not content.texts or (kind not in _POINTS and (kind is not None or any(number_or_none(value) is None for value in said.values()))):
+    if not content.texts or (
+        kind not in _POINTS and (kind is not None or any(number_or_none(value) is None for value in said.values()))
+    ):
         return {}
     if len(said) == 1 and next(iter(said)).isdigit():
         at = content.about(name)
@@ -232,20 +266,30 @@ def _steps(answer: ToolAnswer, steps: Sequence[Row], scheme: Row) -> Outcome:
     rewards = [step.get("reward") for step in steps]
     neutral = scheme.get("allow_neutral") or None in rewards
     if 0 in rewards and not scheme and not neutral:
-        raise UserError("it is not known whether a reward of 0 is a neutral step or one without a label", where=answer.where, fix=_ASK)
+        raise UserError(
+            "it is not known whether a reward of 0 is a neutral step or one without a label",
+            where=answer.where,
+            fix=_ASK,
+        )
     labels = [None if reward is None or (reward == 0 and not neutral) else int(reward) for reward in rewards]
-    whole = answer.content._replace(names=("steps",), texts=("\n".join(" ".join(text.split()) for text in texts),), models=(None,))
+    whole = answer.content._replace(
+        names=("steps",), texts=("\n".join(" ".join(text.split()) for text in texts),), models=(None,)
+    )
     return answer._replace(content=whole).judged("steps", {"labels": labels})
 
 
 def _spans(answer: ToolAnswer, marked: Sequence[Row], scheme: Row) -> Outcome:
     """Marked passages of the only response; Potato counts them in the text on the page, which may be another one."""
     response = answer.content.texts[0]
-    weights = {str(severity["name"]).lower(): abs(float(severity["weight"])) for severity in scheme.get("severities") or ()} or _SEVERITIES
+    weights = {
+        str(severity["name"]).lower(): abs(float(severity["weight"])) for severity in scheme.get("severities") or ()
+    } or _SEVERITIES
     spans = []
     for span in marked:
         start, end = int(span["start"]), int(span["end"])
-        if not 0 <= start < end <= len(response) or ("text" in span and response[start:end].split() != str(span["text"]).split()):
+        if not 0 <= start < end <= len(response) or (
+            "text" in span and response[start:end].split() != str(span["text"]).split()
+        ):
             return "marked passages that are not in the response"
         weight = {"weight": weights.get(str(span["severity"]).lower(), 1.0)} if span.get("severity") else {}
         spans.append({"start": start, "end": end, "category": str(span["category"]), **weight})

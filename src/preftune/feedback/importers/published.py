@@ -53,7 +53,13 @@ def _error(row: Row, length: int) -> dict[str, Any]:
     start, end = (len(before), len(before) + len(rest.partition("</v>")[0])) if marked else (length, length)
     points = MQM_POINTS[row["severity"].lower()]
     category = row["category"]
-    weight = 25.0 if category.startswith("Non-translation") else 0.1 if points == 1 and category == "Fluency/Punctuation" else points
+    weight = (
+        25.0
+        if category.startswith("Non-translation")
+        else 0.1
+        if points == 1 and category == "Fluency/Punctuation"
+        else points
+    )
     return {"start": min(start, length), "end": min(end, length), "category": category, "weight": weight}
 
 
@@ -64,5 +70,8 @@ def _fine_grained(rows: Sequence[Row]) -> Iterator[Outcome]:
         for (i, j), choice in zip(combinations(range(4), 2), row["preference"], strict=True):
             item = Item(row["question"], [(texts[i], None), (texts[j], None)])
             yield Judgement("pair", item, annotator, pair({1: 0, 2: 1}.get(choice)))
-        spans = [{"start": error["start"], "end": error["end"], "category": error["error type"]} for error in row["feedback"]["errors"]]
+        spans = [
+            {"start": error["start"], "end": error["end"], "category": error["error type"]}
+            for error in row["feedback"]["errors"]
+        ]
         yield Judgement("spans", Item(row["question"], [(texts[0], None)]), annotator, {"spans": spans})

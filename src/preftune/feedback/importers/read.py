@@ -81,7 +81,11 @@ def judgements_in(
     else:
         parts = [read_table(part, name, columns or {}, read_as.get(name)) for name, part in by_file.items() if part]
         account = sum((part.account for part in parts), Account())
-        told = Told([outcome for part in parts for outcome in part.outcomes], account, tuple(note for part in parts for note in part.notes))
+        told = Told(
+            [outcome for part in parts for outcome in part.outcomes],
+            account,
+            tuple(note for part in parts for note in part.notes),
+        )
     outcomes = [_checked(outcome, unseen) for outcome in told.outcomes]
     left_out = Counter(outcome for outcome in outcomes if isinstance(outcome, str))
     judged, notes = _by_question([outcome for outcome in outcomes if isinstance(outcome, Judgement)])

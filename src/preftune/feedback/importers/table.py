@@ -75,7 +75,9 @@ def _read(rows: Sequence[SourceRow], where: str, columns: Columns, how: Reading 
     if not sound:
         return Told([meaning(row.row.reason) for row in rows], Account())
     if asked := questions_in(sound[0]):
-        chosen = [SourceRow(place, vote) for place, row in rows if isinstance(row, Mapping) for vote in as_votes(row, asked)]
+        chosen = [
+            SourceRow(place, vote) for place, row in rows if isinstance(row, Mapping) for vote in as_votes(row, asked)
+        ]
         told, (prompt, responses) = _read(chosen, where, {}), next(iter(asked.values()))
         note = "{n} columns have a question with its responses; in the first one {prompt!r} with {responses}."
         return told._replace(notes=(t(note, len(asked), prompt, ", ".join(map(repr, responses))), *told.notes))
@@ -83,7 +85,11 @@ def _read(rows: Sequence[SourceRow], where: str, columns: Columns, how: Reading 
         is_read = lambda field, column: field not in ABOUT_PEOPLE or (field == "annotator" and column in sound[0])
         named = {field: column for field, column in columns.items() if is_read(field, column)}
         how = reading(sound[:_ROWS], where, chosen=None, columns=named, prompts=False)
-    people, sure = people_in(sound[:_ROWS], {**how.columns, **columns}) if not published_columns(frozenset(sound[0])) else ({}, False)
+    people, sure = (
+        people_in(sound[:_ROWS], {**how.columns, **columns})
+        if not published_columns(frozenset(sound[0]))
+        else ({}, False)
+    )
     if people and sure and not _is_judged(how, sound, people):
         others = {field: name for field, name in columns.items() if field != "annotator"}
         return _read([vote for row in rows for vote in _one_person_a_row(row, people)], where, others)
@@ -121,7 +127,9 @@ def _one_person_a_row(row: SourceRow, people: Mapping[str, Mapping[str, str]]) -
     own = {column for fields in people.values() for column in fields.values()}
     others = {name: value for name, value in row.row.items() if name not in own}
     for name, fields in people.items():
-        yield SourceRow(row.where, {**others, "annotator": name, **{field: row.row.get(column) for field, column in fields.items()}})
+        yield SourceRow(
+            row.where, {**others, "annotator": name, **{field: row.row.get(column) for field, column in fields.items()}}
+        )
 
 
 def _row(how: Reading, row: Any, where: str, about: AboutPeople) -> _Row | str:
@@ -172,8 +180,16 @@ def of_example(example: Example, both_bad: bool = False) -> Iterator[Judgement]:
     for comparison in example.comparisons:
         winner = None if comparison.outcome == 0.5 else int(comparison.outcome < 0.5)
         item = Item(prompt, [responses[comparison.first], responses[comparison.second]])
-        yield Judgement("pair", item, comparison.annotator or annotator, pair(winner, comparison.strength, both_bad and winner is None))
-    ranks, scores = [response.rank for response in example.responses], [response.score for response in example.responses]
+        yield Judgement(
+            "pair",
+            item,
+            comparison.annotator or annotator,
+            pair(winner, comparison.strength, both_bad and winner is None),
+        )
+    ranks, scores = (
+        [response.rank for response in example.responses],
+        [response.score for response in example.responses],
+    )
     if example.comparisons or not responses:
         return
     if len(responses) == 2 and None not in ranks:
@@ -181,7 +197,9 @@ def of_example(example: Example, both_bad: bool = False) -> Iterator[Judgement]:
         yield Judgement("pair", Item(prompt, responses), annotator, pair(winner))
     elif len(responses) > 2 and None not in ranks:
         levels = sorted(set(ranks))  # type: ignore[type-var]
-        yield Judgement("rank", Item(prompt, responses), annotator, {"ranks": [1 + levels.index(rank) for rank in ranks]})
+        yield Judgement(
+            "rank", Item(prompt, responses), annotator, {"ranks": [1 + levels.index(rank) for rank in ranks]}
+        )
     elif None not in scores:
         named = [dict(score) if isinstance(score, Mapping) else {"score": score} for score in scores]
         yield Judgement("rate", Item(prompt, responses), annotator, {"scores": named})
@@ -217,7 +235,9 @@ def _with_answers(row: Any) -> Any:
     """The row with the answers of a form in columns of their own. Of several marks the one that is true was chosen."""
     if not isinstance(row, Mapping) or not isinstance(said := structure(str(row.get(_ANSWERS, ""))), list):
         return row
-    answers = {question: _chosen(answer) for form in said if isinstance(form, Mapping) for question, answer in form.items()}
+    answers = {
+        question: _chosen(answer) for form in said if isinstance(form, Mapping) for question, answer in form.items()
+    }
     return {name: value for name, value in row.items() if name != _ANSWERS} | answers
 
 
@@ -225,4 +245,8 @@ def _chosen(answer: Any) -> Any:
     if not isinstance(answer, Mapping):
         return answer
     marked = [name for name, mark in answer.items() if mark is True]
-    return ", ".join(map(str, marked)) if all(isinstance(mark, bool) for mark in answer.values()) else next(iter(answer.values()), None)
+    return (
+        ", ".join(map(str, marked))
+        if all(isinstance(mark, bool) for mark in answer.values())
+        else next(iter(answer.values()), None)
+    )

@@ -180,7 +180,14 @@ def _launch(folder: Path, record: _Record) -> None:
         _write(folder, record)
         with interrupts_wait():
             process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "preftune.feedback.jobs.background", str(folder.resolve()), str(lock.fileno())],
+                [
+                    sys.executable,
+                    "-P",
+                    "-m",
+                    "preftune.feedback.jobs.background",
+                    str(folder.resolve()),
+                    str(lock.fileno()),
+                ],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -260,7 +267,9 @@ def _work(folder: Path, lock: int) -> None:
             file.unlink(missing_ok=True)
             with interrupts_wait():
                 environment = {**os.environ, TOLD: str(file.resolve())}
-                process = subprocess.Popen(arguments, stdin=subprocess.DEVNULL, env=environment, pass_fds=[lock, machine.fileno()])
+                process = subprocess.Popen(
+                    arguments, stdin=subprocess.DEVNULL, env=environment, pass_fds=[lock, machine.fileno()]
+                )
             if asked():  # while it was being started
                 process.send_signal(signal.SIGINT)
             if code := process.wait():

@@ -21,4 +21,6 @@ def downgrade() -> None:
 
 
 def _count() -> None:
-    op.execute("UPDATE items SET done = (SELECT count(*) FROM assignments WHERE assignments.item = items.id AND state = 'done')")
+    op.execute(
+        "UPDATE items SET done = (SELECT count(*) FROM assignments WHERE assignments.item = items.id AND state = 'done')"
+    )
