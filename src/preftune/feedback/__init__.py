@@ -1,1 +1,1 @@
-"""Make the judgements of different people comparable."""
+"""Human feedback collection: annotation tasks, work assignment, inter-annotator agreement, import and export."""

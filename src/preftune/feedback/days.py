@@ -1,4 +1,4 @@
-"""How people write a day."""
+"""Localized date formatting."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ MONTHS = (
 
 
 def written(day: date) -> str:
-    """A day as people write it, with the year where it is another one."""
+    """Format a date for display, including the year only if it is not the current one."""
     text = t(MONTHS[day.month - 1], day=day.day)
-    return text if day.year == date.today().year else t("{day} {year}", day=text, year=day.year)
+    if day.year == date.today().year:
+        return text
+    return t("{day} {year}", day=text, year=day.year)

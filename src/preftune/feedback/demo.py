@@ -1,4 +1,4 @@
-"""A project to try the app with: bundled questions and answers, and eight simulated annotators of whom one does not care."""
+"""A demo project: bundled prompts and responses, labeled by eight simulated annotators, one of whom is careless."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ from preftune.feedback.tasks import extend, items_of
 from preftune.feedback.work import judge, next_work
 
 MODELS = {"model one": 0.0, "model two": 1.6, "model three": 3.2}
-"""Made-up models and how good they are, in log-odds."""
+"""Fictional models and their strengths in log-odds."""
 ANNOTATORS = tuple(f"Simulated {number}" for number in range(1, 9))
-EXAMPLE, EXAMPLES = "Example", 20
-"""The name of the task with bundled pairs, and how many there are."""
+EXAMPLE = "Example"
+"""Name of the task with bundled pairs."""
+EXAMPLES = 20
+"""Number of pairs in that task."""
 GUIDELINE = """Choose the response that **helps** more.
 
 - Wrong or harmful advice is never the better one.
@@ -29,19 +31,21 @@ GUIDELINE = """Choose the response that **helps** more.
 
 
 def add_example(engine: Engine, by: int | None = None) -> int:
-    """Add a few bundled pairs that nobody has judged yet, as a task called EXAMPLE; returns the task."""
+    """Add a task with a few bundled, unannotated pairs, and return its id."""
     pairs = items_of(formats.read("sample:hh_pairs", limit=EXAMPLES).examples, "pair")
     return extend(engine, EXAMPLE, "pair", pairs, guideline=GUIDELINE, source=EXAMPLE, by=by).task
 
 
 def fill(engine: Engine, examples: list[Example], seed: int = 0) -> None:
-    """Fill an empty project with pairs of responses, most of them judged already, and with an item of each other kind of task."""
-    rng, secret = np.random.default_rng(seed), secret_key(engine)
+    """Fill an empty project with pairs, most of them already annotated, and with one item of every other task kind."""
+    rng = np.random.default_rng(seed)
+    secret = secret_key(engine)
     rows = []
     for example in examples:
         prompt = example.plain_prompt
         names = rng.choice(list(MODELS), 2, replace=False)
-        rows.append(Item(prompt, [(r.text, str(name)) for r, name in zip(example.responses, names, strict=False)]))
+        named = [(response.text, str(name)) for response, name in zip(example.responses, names, strict=False)]
+        rows.append(Item(prompt, named))
     task = add_task(engine, "Which answer is better?", "pair", overlap=3, guideline=GUIDELINE)
     add_items(engine, task, rows)
     with engine.begin() as connection:
@@ -53,8 +57,8 @@ def fill(engine: Engine, examples: list[Example], seed: int = 0) -> None:
             item = next_work(engine, person, secret, task)
             if item is None:
                 break
-            a, b = (MODELS[model[text]] for text in item.texts)
-            chance = 0.5 if careless else float(expit(a - b))
+            strength_a, strength_b = (MODELS[model[text]] for text in item.texts)
+            chance = 0.5 if careless else float(expit(strength_a - strength_b))
             choice = str(rng.choice(["a", "b", "tie"], p=[0.9 * chance, 0.9 * (1 - chance), 0.1]))
             seconds = float(rng.gamma(4, 0.6 if careless else 5))
             judge(engine, person, item.assignment, {"choice": choice}, f"demo-{person}-{item.assignment}", seconds)

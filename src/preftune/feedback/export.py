@@ -1,4 +1,7 @@
-"""From judgements to records for training, and to the comparisons that rate models. What is not used is counted with its reason."""
+"""Export annotations: aggregate votes into training records, or write them to CSV or Excel.
+
+Annotations that are not used are counted by reason.
+"""
 
 from __future__ import annotations
 
@@ -35,19 +38,20 @@ from preftune.home import cache_home
 from preftune.language import t
 
 Aggregate = Literal["soft", "majority", "weighted", "adjudicated"]
-"""How several annotators' judgements become one: the share of votes, the majority's (ties are left out), votes by reliability, or the
-adjudicator's verdict where there is one, else the majority's."""
+"""How the annotations of an item are combined: soft labels (the share of votes), majority vote (ties are dropped), votes
+weighted by annotator reliability, or the adjudicator's verdict with majority vote as the fallback."""
 
 PRIOR_VOTES = 5
-"""Prior of an annotator's reliability: so many votes, three quarters of them with the majority, are added to the annotator's own."""
+"""Prior on an annotator's reliability: this many pseudo-votes, three quarters of which agree with the majority."""
 LENIENCY_RIDGE = 2.0
-"""As for people whose leniency varies by 0.6 points where their noise does by 0.85."""
-OWN_ANSWERS, OUTDATED = "they are about answers of a model that was trained here", "the guideline changed since"
+"""Corresponds to a leniency with a standard deviation of 0.6 points, and rating noise of 0.85 points."""
+OWN_ANSWERS = "they are about answers of a model that was trained here"
+OUTDATED = "the guideline changed since"
 MORE = ("own_answers", "newest_guideline")
-"""Options of `records_of` that stand behind the name of a project."""
+"""Options of `build_training_records` that can follow a project's name."""
 LETTERS = "abcdefghi"
 COLUMNS = ("annotator", "time", "seconds", "task", "choice", "better_model", "strength", "comment")
-"""They come first; then what was judged, and other kinds of answers."""
+"""The first columns of a spreadsheet. Other labels and the annotated item follow."""
 _STARTS = re.compile(r"""^[=+\-@\t\r\n＝＋－＠]""")
 _INNER = re.compile(r"""([;\t\r\n])(?="*[=+\-@＝＋－＠])""")
 
@@ -59,90 +63,100 @@ def records_of(
     own_answers: bool = False,
     newest_guideline: bool = False,
 ) -> tuple[list[Example], Counter[str]]:
-    """The training records of a project, or of the task of this name, and how many judgements are not used, by reason.
+    """Return the training records of a project or of one task, and the number of unused annotations by reason.
 
-    Votes on a model's own answers, which people compared to see whether it got better, are left out unless `own_answers` or the task's name
-    asks for them: the next model would learn the mistakes of the one before. With `newest_guideline`, so are votes that people made before
-    the guideline changed.
+    Votes from before/after comparisons of a model trained here are excluded unless `own_answers` is set or `task` names
+    them: the next model would learn its predecessor's mistakes. With `newest_guideline`, votes made under an older
+    guideline are excluded too.
     """
-    judgements, unused = counted(engine, task)
-    by_reason = defaultdict[str, list[Judgement]](list)
-    for one in judgements:
-        is_own = task is None and not own_answers and one.task.startswith(COMPARED)
-        by_reason[OWN_ANSWERS if is_own else OUTDATED if newest_guideline and one.is_outdated else ""].append(one)
-    made, more = to_records(by_reason.pop("", []), aggregate)
-    return made, unused + more + Counter({reason: len(found) for reason, found in by_reason.items()})
+    valid, unused = counted(engine, task)
+    kept = []
+    filtered = Counter[str]()
+    for annotation in valid:
+        if task is None and not own_answers and annotation.task.startswith(COMPARED):
+            filtered[OWN_ANSWERS] += 1
+        elif newest_guideline and annotation.is_outdated:
+            filtered[OUTDATED] += 1
+        else:
+            kept.append(annotation)
+    examples, dropped = to_records(kept, aggregate)
+    return examples, unused + dropped + filtered
 
 
 def votes_on_own_answers(engine: Engine) -> int:
-    """How many votes `records_of` leaves out unless it is told to learn from a model's own answers."""
+    """Count the votes that `build_training_records` excludes unless `own_answers` is set."""
     votes = select(func.count()).select_from(SAID).where(COUNTS, tasks.c.name.startswith(COMPARED, autoescape=True))
     with engine.connect() as connection:
         return connection.scalar(votes) or 0
 
 
 def to_records(judgements: Sequence[Judgement], aggregate: Aggregate = "soft") -> tuple[list[Example], Counter[str]]:
-    """A record for each judged item, and how many judgements were not used, by reason.
+    """Aggregate annotations into one record per item, and count the unused annotations by reason.
 
-    Each record's `meta` names the project and the judgements that it was made of.
+    Each record's `meta` names the project and the annotations that it was built from.
     """
-    votes = [one for one in judgements if not one.is_verdict]
-    by_item, decided = (
-        defaultdict[int, list[Judgement]](list),
-        {one.item_id: [one] for one in judgements if one.is_verdict},
-    )
-    for one in votes:
-        by_item[one.item_id].append(one)
+    votes = [annotation for annotation in judgements if not annotation.is_verdict]
+    verdicts = {annotation.item_id: [annotation] for annotation in judgements if annotation.is_verdict}
+    by_item = defaultdict[int, list[Judgement]](list)
+    for vote in votes:
+        by_item[vote.item_id].append(vote)
     reliability = reliabilities(with_majority(votes)) if aggregate == "weighted" else None
-    strict = _leniency(votes)
-    made, unused = [], Counter[str]()
-    if aggregate == "adjudicated" and decided:
-        unused["an adjudicator decided"] = sum(len(by_item[item]) for item in decided)
-        by_item |= decided
-    elif decided:
-        unused["verdicts count in the aggregation `adjudicated` only"] = len(decided)
-    for number, mine in sorted(by_item.items()):
-        match mine[0].kind:
+    leniencies = _leniency(votes)
+    examples = []
+    unused = Counter[str]()
+    if aggregate == "adjudicated" and verdicts:
+        unused["an adjudicator decided"] = sum(len(by_item[item]) for item in verdicts)
+        by_item |= verdicts
+    elif verdicts:
+        unused["verdicts count in the aggregation `adjudicated` only"] = len(verdicts)
+    for item_id, item_votes in sorted(by_item.items()):
+        match item_votes[0].kind:
             case "pair" | "rank":
-                built = _preferred(mine, aggregate, reliability, strict)
+                result = _preferred(item_votes, aggregate, reliability, leniencies)
             case "rate":
-                built = _rated(mine, strict)
+                result = _rated(item_votes, leniencies)
             case "steps":
-                built = _stepwise(mine)
+                result = _stepwise(item_votes)
             case "spans":
-                built = _marked(mine)
+                result = _marked(item_votes)
             case _:
-                built = _written(mine)
-        if isinstance(built, str):
-            unused[built] += len(mine)
+                result = _written(item_votes)
+        if isinstance(result, str):
+            unused[result] += len(item_votes)
             continue
-        item = mine[0].item
-        meta = {**item.meta, **_in_words(mine), "judgements": [one.id for one in mine]}
-        made.append(
+        responses, comparisons = result
+        item = item_votes[0].item
+        meta = {**item.meta, **_in_words(item_votes), "judgements": [vote.id for vote in item_votes]}
+        examples.append(
             Example(
                 pictures.as_prompt(item.prompt),
-                built[0],
-                id=f"item-{number}",
-                comparisons=built[1],
+                responses,
+                id=f"item-{item_id}",
+                comparisons=comparisons,
                 meta=meta,
-                where=f"item {number}",
+                where=f"item {item_id}",
             )
         )
-    return made, unused
+    return examples, unused
 
 
-def _in_words(mine: Sequence[Judgement]) -> dict[str, str]:
-    """What annotators said of an item, for a method that learns from words: comments, one a line, and an answer that they corrected."""
-    comments = dict.fromkeys(" ".join(one.comment.split()) for one in mine if one.comment)
-    corrections = [
-        text for one in mine if (text := one.value.get("correction") or (one.item.responses and one.value.get("text")))
-    ]
-    said = {"comment": "\n".join(comments), "correction": corrections[-1] if corrections else ""}
-    return {name: text for name, text in said.items() if text}
+def _in_words(votes: Sequence[Judgement]) -> dict[str, str]:
+    """Collect an item's natural-language feedback: the comments, one per line, and the last corrected response."""
+    feedback = {}
+    comments = "\n".join(dict.fromkeys(" ".join(vote.comment.split()) for vote in votes if vote.comment))
+    if comments:
+        feedback["comment"] = comments
+    for vote in votes:
+        correction = vote.value.get("correction")
+        if not correction and vote.item.responses:
+            correction = vote.value.get("text")
+        if correction:
+            feedback["correction"] = correction
+    return feedback
 
 
 def aggregate_of(name: str, where: str) -> Aggregate:
-    """The way to aggregate of this name. Raises UserError where there is none."""
+    """Return the aggregation method with this name. Raises UserError if there is none."""
     way: Aggregate
     for way in get_args(Aggregate):
         if way == name:
@@ -155,204 +169,245 @@ def aggregate_of(name: str, where: str) -> Aggregate:
 
 
 def read_project(place: str) -> list[Example]:
-    """The records of a project's judgements. Their pictures are put into the cache. `place` is its folder or URL; behind it may stand
-    another way to aggregate and more of `MORE`, as in `#weighted,own_answers`.
+    """Load a project's annotations as training records, and write their images to the cache.
 
-    Raises UserError where there is no judgement, or no such way.
+    `place` is the project's folder or URL, optionally followed by an aggregation method and any of `EXPORT_OPTIONS`,
+    as in `#weighted,own_answers`.
+
+    Raises UserError if there are no annotations or the aggregation method is unknown.
     """
-    project, _, words = place.partition("#")
-    asked = [word.strip().replace("-", "_") for word in words.split(",") if word.strip()]
-    aggregate = aggregate_of(next((word for word in asked if word not in MORE), "soft"), project)
+    project, _, suffix = place.partition("#")
+    options = [word.strip().replace("-", "_") for word in suffix.split(",") if word.strip()]
+    aggregate = aggregate_of(next((word for word in options if word not in MORE), "soft"), project)
     engine = open_existing(project)
-    made, unused = records_of(snapshot(engine), None, aggregate, **{word: True for word in asked if word in MORE})
-    if not made and unused[OWN_ANSWERS]:
+    flags = {word: True for word in options if word in MORE}
+    examples, unused = records_of(snapshot(engine), None, aggregate, **flags)
+    if not examples and unused[OWN_ANSWERS]:
         fix = "To learn from them all the same, write #own_answers behind the project."
         raise UserError("all votes here are about answers of a model that was trained here", where=project, fix=fix)
-    if not made:
+    if not examples:
         raise UserError("nobody has judged anything here yet", where=project, fix="Open the app: preftune app")
-    pictures.write(engine, made, cache_home())
-    return [
-        one
-        for example in made
-        if isinstance(one := located(example, cache_home()) if images_in(example.prompt) else example, Example)
-    ]
+    pictures.write(engine, examples, cache_home())
+    usable = []
+    for example in examples:
+        resolved = located(example, cache_home()) if images_in(example.prompt) else example
+        if isinstance(resolved, Example):
+            usable.append(resolved)
+    return usable
 
 
 Built = tuple[tuple[Response, ...], tuple[records.Comparison, ...]] | str
-"""Responses and comparisons of a record, or the reason why there is none."""
+"""The responses and comparisons of a record, or the reason why there is no record."""
 
 
 def _preferred(
-    mine: Sequence[Judgement],
+    votes: Sequence[Judgement],
     aggregate: Aggregate,
     reliability: Mapping[str, float] | None,
-    strict: Mapping[tuple[str, str, str], float],
+    leniencies: Mapping[tuple[str, str, str], float],
 ) -> Built:
-    """Pairs and rankings: comparisons of the responses, with their ratings if they have some. A corrected one is better than those that its
-    writer saw.
+    """Aggregate pairs and rankings into comparisons, keeping any ratings of the responses.
+
+    An annotator's corrected response is preferred over all responses that they saw.
     """
-    each = [
-        records.Comparison(i, j, outcome, one.value.get("strength"), one.annotator)
-        for one in mine
-        for i, j, outcome in preferences(one.kind, one.value)
+    comparisons = [
+        records.Comparison(i, j, outcome, vote.value.get("strength"), vote.annotator)
+        for vote in votes
+        for i, j, outcome in preferences(vote.kind, vote.value)
     ]
     if aggregate != "soft":
-        votes: dict[tuple[int, int], list[tuple[float, float]]] = defaultdict(list)
-        for comparison in each:
-            weight = 1.0 if reliability is None else reliability[str(comparison.annotator)]
-            votes[comparison.first, comparison.second].append((comparison.outcome, weight))
-        share = {
-            pair: np.average([o for o, _ in cast], weights=[w + 1e-9 for _, w in cast]) for pair, cast in votes.items()
-        }
-        if aggregate in ("majority", "adjudicated"):
-            share = {pair: 0.5 + 0.5 * np.sign(value - 0.5) for pair, value in share.items()}
-        each = [records.Comparison(i, j, float(value)) for (i, j), value in share.items()]
-    rating = [one for one in mine if "scores" in one.value]
-    spoilt, given = _spoilt(mine), _rated(mine, strict)[0] if rating else _as_given(mine)
-    better = lambda one: one.first if one.outcome > 0.5 else one.second
-    each = [replace(one, outcome=0.5, strength=None) if better(one) in spoilt else one for one in each]
-    written = [
-        Response(one.value["correction"], meta={"annotator": one.annotator})
-        for one in mine
-        if "correction" in one.value
+        comparisons = _pool_comparisons(comparisons, aggregate, reliability)
+    rating_votes = [vote for vote in votes if "scores" in vote.value]
+    bad_responses = _spoilt(votes)
+    responses = _rated(votes, leniencies)[0] if rating_votes else _as_given(votes)
+    for index, comparison in enumerate(comparisons):
+        winner = comparison.first if comparison.outcome > 0.5 else comparison.second
+        if winner in bad_responses:
+            comparisons[index] = replace(comparison, outcome=0.5, strength=None)
+    corrections = [
+        Response(vote.value["correction"], meta={"annotator": vote.annotator})
+        for vote in votes
+        if "correction" in vote.value
     ]
-    for n, response in enumerate(written, start=len(given)):
-        each += [records.Comparison(n, shown, 1.0, None, response.meta["annotator"]) for shown in range(len(given))]
-    if all(one.outcome == 0.5 for one in each) and not (
-        _in_words(mine) or any(response.score is not None for response in given)
-    ):
-        bad = any(one.value.get("both_bad") for one in mine)
-        return "somebody called both answers bad" if bad else "no response was preferred over another"
-    return (*given, *written), tuple(each)
+    for number, correction in enumerate(corrections, start=len(responses)):
+        for shown in range(len(responses)):
+            comparisons.append(records.Comparison(number, shown, 1.0, None, correction.meta["annotator"]))
+    all_tied = all(comparison.outcome == 0.5 for comparison in comparisons)
+    has_scores = any(response.score is not None for response in responses)
+    if all_tied and not _in_words(votes) and not has_scores:
+        if any(vote.value.get("both_bad") for vote in votes):
+            return "somebody called both answers bad"
+        return "no response was preferred over another"
+    return (*responses, *corrections), tuple(comparisons)
+
+
+def _pool_comparisons(
+    comparisons: Sequence[records.Comparison], aggregate: Aggregate, reliability: Mapping[str, float] | None
+) -> list[records.Comparison]:
+    """Combine the votes on each pair of responses into one comparison, by weighted mean or by majority."""
+    outcomes: dict[tuple[int, int], list[float]] = defaultdict(list)
+    weights: dict[tuple[int, int], list[float]] = defaultdict(list)
+    for comparison in comparisons:
+        weight = 1.0 if reliability is None else reliability[str(comparison.annotator)]
+        outcomes[comparison.first, comparison.second].append(comparison.outcome)
+        weights[comparison.first, comparison.second].append(weight + 1e-9)
+    pooled = []
+    for pair in outcomes:
+        share = np.average(outcomes[pair], weights=weights[pair])
+        if aggregate in ("majority", "adjudicated"):
+            share = 0.5 + 0.5 * np.sign(share - 0.5)
+        pooled.append(records.Comparison(*pair, float(share)))
+    return pooled
 
 
 def _rated(
-    mine: Sequence[Judgement], strict: Mapping[tuple[str, str, str], float]
+    votes: Sequence[Judgement], leniencies: Mapping[tuple[str, str, str], float]
 ) -> tuple[tuple[Response, ...], tuple[records.Comparison, ...]]:
-    """Ratings: the mean over annotators, each less their own leniency. An answer that is never to be learned has none."""
+    """Average ratings over annotators after subtracting each one's leniency. Responses labeled bad get no score."""
     rated = []
-    for n, response in enumerate(_as_given(mine)):
+    for number, response in enumerate(_as_given(votes)):
         if response.label is False:
             rated.append(response)
             continue
-        points = defaultdict[str, list[float]](
-            list
-        )  # an imported annotator may have rated other attributes than the next
-        for one in mine:
-            for name, score in (
-                one.value["scores"][n].items() if "scores" in one.value else ()
-            ):  # or they were asked only to compare
-                points[name].append(score - strict.get((one.task, name, one.annotator), 0.0))
-        scores = {name: float(np.mean(given)) for name, given in points.items()}
+        # Imported annotators may have rated different attributes, and some annotators were only asked to compare.
+        points = defaultdict[str, list[float]](list)
+        for vote in votes:
+            if "scores" in vote.value:
+                for name, score in vote.value["scores"][number].items():
+                    points[name].append(score - leniencies.get((vote.task, name, vote.annotator), 0.0))
+        scores = {name: float(np.mean(values)) for name, values in points.items()}
         rated.append(replace(response, score=scores if len(scores) > 1 else next(iter(scores.values()))))
     return tuple(rated), ()
 
 
-def _stepwise(mine: Sequence[Judgement]) -> Built:
-    """Labels of steps: the one that most annotators gave; where votes are even the first, so that stored projects give what they gave."""
+def _stepwise(votes: Sequence[Judgement]) -> Built:
+    """Label each step by majority vote. A tie goes to the first label, so that existing projects export as before."""
+    labels_by_step = zip(*(vote.value["labels"] for vote in votes), strict=True)
     steps = []
-    for text, labels in zip(
-        steps_of(mine[0].texts[0]), zip(*(one.value["labels"] for one in mine), strict=True), strict=True
-    ):
-        usual = multimode(label for label in labels if label is not None)
-        steps.append(StepLabel(text, float(usual[0]) if usual else None))
+    for text, labels in zip(steps_of(votes[0].texts[0]), labels_by_step, strict=True):
+        modes = multimode(label for label in labels if label is not None)
+        steps.append(StepLabel(text, float(modes[0]) if modes else None))
     if all(step.label is None for step in steps):
         return "no step has a label"
-    return (replace(_as_given(mine)[0], steps=tuple(steps)),), ()
+    return (replace(_as_given(votes)[0], steps=tuple(steps)),), ()
 
 
-def _marked(mine: Sequence[Judgement]) -> Built:
-    """What every annotator marked, worth its weight and its share of the annotators. Frames in a picture are in the response's `meta`."""
-    given, each = (
-        _as_given(mine)[0],
-        [(span, span.get("weight", 1) / len(mine)) for one in mine for span in one.value["spans"]],
-    )
-    if is_picture(given.text):
-        return (replace(given, meta={**given.meta, "frames": [{**span, "value": value} for span, value in each]}),), ()
-    spans = tuple(SpanLabel(span["start"], span["end"], span["category"], value) for span, value in each)
-    return (replace(given, spans=spans),), ()
+def _marked(votes: Sequence[Judgement]) -> Built:
+    """Collect all annotators' spans, each worth its weight divided by the number of annotators.
 
-
-def _written(mine: Sequence[Judgement]) -> Built:
-    """Written responses; an improved one is better than what it was made of."""
-    written = [Response(one.value["text"], rank=1, meta={"annotator": one.annotator}) for one in mine]
-    plain = lambda text: text.replace(
-        "\r\n", "\n"
-    ).strip()  # a form changes nothing else of a text that was saved as it is
-    same = {plain(one.text) for one in written}
-    return (*written, *(replace(one, rank=2) for one in _as_given(mine) if plain(one.text) not in same)), ()
-
-
-def _as_given(mine: Sequence[Judgement]) -> tuple[Response, ...]:
-    """The responses that were judged. The label of one that is never to be learned as a good one is False, and `invented` in its `meta` is
-    the share of people who say that it says something that is not there.
+    Bounding boxes in an image go into the response's `meta`.
     """
-    item, marked, spoilt = mine[0].item, _marked_as_invented(mine), _spoilt(mine)
-    cut = item.meta.get("cut", ())
-    about = lambda n, model: (
-        ({} if model is None else {"model": model}) | ({"invented": marked[n] / len(mine)} if marked[n] else {})
-    )
-    return tuple(
-        Response(text, finished=n not in cut, label=False if n in spoilt else None, meta=about(n, model))
-        for n, (text, model) in enumerate(item.responses)
-    )
+    response = _as_given(votes)[0]
+    weighted = [(span, span.get("weight", 1) / len(votes)) for vote in votes for span in vote.value["spans"]]
+    if is_picture(response.text):
+        boxes = [{**span, "value": value} for span, value in weighted]
+        return (replace(response, meta={**response.meta, "frames": boxes}),), ()
+    spans = tuple(SpanLabel(span["start"], span["end"], span["category"], value) for span, value in weighted)
+    return (replace(response, spans=spans),), ()
 
 
-def _marked_as_invented(mine: Sequence[Judgement]) -> Counter[int]:
-    return Counter(number for one in mine for number in one.value.get("invented", ()))
+def _written(votes: Sequence[Judgement]) -> Built:
+    """Collect written responses (demonstrations). An edited response ranks above its original."""
+    written = [Response(vote.value["text"], rank=1, meta={"annotator": vote.annotator}) for vote in votes]
+    written_texts = {_normalize_form_text(response.text) for response in written}
+    originals = [
+        replace(response, rank=2)
+        for response in _as_given(votes)
+        if _normalize_form_text(response.text) not in written_texts
+    ]
+    return (*written, *originals), ()
 
 
-def _spoilt(mine: Sequence[Judgement]) -> set[int]:
-    """The responses that no model may learn as good ones: somebody called them bad, or most people say that they say something that is not
-    there.
+def _normalize_form_text(text: str) -> str:
+    """Remove the only differences that a form introduces when a text is submitted unedited."""
+    return text.replace("\r\n", "\n").strip()
+
+
+def _as_given(votes: Sequence[Judgement]) -> tuple[Response, ...]:
+    """Return the item's responses.
+
+    A response that must never be trained on as a good one has the label False. `meta["invented"]` is the share of
+    annotators who flagged it as a hallucination.
     """
-    if any(one.value.get("both_bad") for one in mine):
-        return {*range(len(mine[0].texts))}
-    return {number for number, count in _marked_as_invented(mine).items() if 2 * count > len(mine)}
+    item = votes[0].item
+    flags = _marked_as_invented(votes)
+    bad_responses = _spoilt(votes)
+    truncated = item.meta.get("cut", ())
+    responses = []
+    for number, (text, model) in enumerate(item.responses):
+        meta: dict[str, Any] = {}
+        if model is not None:
+            meta["model"] = model
+        if flags[number]:
+            meta["invented"] = flags[number] / len(votes)
+        label = False if number in bad_responses else None
+        responses.append(Response(text, finished=number not in truncated, label=label, meta=meta))
+    return tuple(responses)
 
 
-def _leniency(judgements: Sequence[Judgement]) -> dict[tuple[str, str, str], float]:
-    """By task, attribute and annotator: how far their ratings lie above others' of the same responses. Each task has a scale of its own."""
-    by_name: dict[tuple[str, str], list[AnnotatorRating]] = defaultdict(list)
-    for one in judgements:
-        for n, scores in enumerate(one.value.get("scores", ())):
-            for name, value in scores.items():
-                by_name[one.task, name].append(AnnotatorRating(one.annotator, (one.item_id, n), value))
+def _marked_as_invented(votes: Sequence[Judgement]) -> Counter[int]:
+    return Counter(number for vote in votes for number in vote.value.get("invented", ()))
+
+
+def _spoilt(votes: Sequence[Judgement]) -> set[int]:
+    """Return the responses that must not be learned: anyone called them bad, or a majority flagged a hallucination."""
+    if any(vote.value.get("both_bad") for vote in votes):
+        return set(range(len(votes[0].texts)))
+    return {number for number, count in _marked_as_invented(votes).items() if 2 * count > len(votes)}
+
+
+def _leniency(votes: Sequence[Judgement]) -> dict[tuple[str, str, str], float]:
+    """Estimate rater bias: how far an annotator's ratings lie above other ratings of the same responses.
+
+    The result is keyed by task, attribute and annotator, because each task has a separate scale.
+    """
+    ratings: dict[tuple[str, str], list[AnnotatorRating]] = defaultdict(list)
+    for vote in votes:
+        for number, scores in enumerate(vote.value.get("scores", ())):
+            for attribute, value in scores.items():
+                ratings[vote.task, attribute].append(AnnotatorRating(vote.annotator, (vote.item_id, number), value))
     return {
-        (*name, annotator): value
-        for name, said in by_name.items()
-        for annotator, value in leniency(said, LENIENCY_RIDGE).items()
+        (task, attribute, annotator): value
+        for (task, attribute), group in ratings.items()
+        for annotator, value in leniency(group, LENIENCY_RIDGE).items()
     }
 
 
 def reliabilities(agreed: Mapping[str, Sequence[float]]) -> Mapping[str, float]:
-    """Weight of each annotator's preferences, 0 to 1: 2 * share - 1, the share of their votes that go with the majority of the others, as
-    `with_majority` gives them. It is 0.5 for somebody of whom nothing is known.
+    """Return the weight of each annotator's preferences, from 0 to 1; 0.5 for an annotator without evidence.
+
+    The weight is `2 * share - 1`, where `share` is the smoothed mean of their `compute_majority_agreement` values.
     """
-    weight = lambda votes: max(0.0, 2 * (sum(votes) + 0.75 * PRIOR_VOTES) / (len(votes) + PRIOR_VOTES) - 1)
-    return defaultdict(lambda: 0.5, {name: weight(votes) for name, votes in agreed.items()})
+    weights = defaultdict[str, float](lambda: 0.5)
+    for name, votes in agreed.items():
+        weights[name] = max(0.0, 2 * (sum(votes) + 0.75 * PRIOR_VOTES) / (len(votes) + PRIOR_VOTES) - 1)
+    return weights
 
 
 def with_majority(judgements: Sequence[Judgement]) -> dict[str, list[float]]:
-    """By annotator, for each of their votes that can be compared: 1 where the majority of the others voted the same, else 0; for a ranking
-    the mean over its pairs.
+    """Return each annotator's leave-one-out agreement on each of their votes that can be compared.
+
+    A value is 1 if the majority of the other annotators voted the same way, otherwise 0. For a ranking it is the mean
+    over its pairs.
     """
     votes: dict[tuple[int, int, int], list[tuple[str, float]]] = defaultdict(list)
-    for one in judgements:
-        for i, j, outcome in preferences(one.kind, one.value):
-            votes[one.item_id, i, j].append((one.annotator, outcome))
+    for annotation in judgements:
+        for i, j, outcome in preferences(annotation.kind, annotation.value):
+            votes[annotation.item_id, i, j].append((annotation.annotator, outcome))
     agreed: dict[str, dict[Hashable, list[float]]] = defaultdict(lambda: defaultdict(list))
-    for (item, *_), cast in votes.items():
-        total = sum(outcome for _, outcome in cast)
-        for annotator, outcome in cast:
-            others = (total - outcome) / (len(cast) - 1) - 0.5 if len(cast) > 1 else 0.0
-            if others and outcome != 0.5:
-                agreed[annotator][item].append(float((outcome > 0.5) == (others > 0)))
+    for (item, *_), pair_votes in votes.items():
+        if len(pair_votes) < 2:
+            continue
+        total = sum(outcome for _, outcome in pair_votes)
+        for annotator, outcome in pair_votes:
+            others_margin = (total - outcome) / (len(pair_votes) - 1) - 0.5
+            if others_margin and outcome != 0.5:
+                agreed[annotator][item].append(float((outcome > 0.5) == (others_margin > 0)))
     return {annotator: [fmean(pairs) for pairs in by_item.values()] for annotator, by_item in agreed.items()}
 
 
 def as_file(records: Sequence[Example], to: str = "preftune") -> bytes:
-    """Records as JSON lines in a format."""
+    """Serialize records as JSON Lines in the format `to`."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "records.jsonl"
         formats.write(records, file, to)
@@ -360,7 +415,10 @@ def as_file(records: Sequence[Example], to: str = "preftune") -> bytes:
 
 
 def write_records(engine: Engine, file: str, *more: str) -> int:
-    """Write a project's judgements as training records, and return how many there are; without any no file. `more` are words of `MORE`."""
+    """Write a project's training records and return their number. No file is written if there are none.
+
+    `more` names any of `EXPORT_OPTIONS`.
+    """
     records, _ = records_of(snapshot(engine), None, "soft", **{word: True for word in more})
     if records:
         formats.write(records, Path(file))
@@ -369,93 +427,106 @@ def write_records(engine: Engine, file: str, *more: str) -> int:
 
 
 def write_judgements(engine: Engine, file: str, task: str = "", newest_guideline: bool = False) -> int:
-    """Write the judgements that count to a CSV or Excel file, and return how many there are. `task` is a name; all tasks unless given.
-    With `newest_guideline` only those that people made by the guideline as it is now.
+    """Write the annotations that count to a CSV or Excel file, and return their number.
 
-    Text stays text: no spreadsheet takes a cell for a formula.
+    `task` is a task name (default: all tasks). With `newest_guideline`, only annotations made under the current
+    guideline are written. Text is escaped so that no spreadsheet program evaluates it as a formula.
     """
-    judgements = [
-        one for one in counted(snapshot(engine), task or None)[0] if not (newest_guideline and one.is_outdated)
-    ]
-    said, judged = [_said_by(one) for one in judgements], [_judged(one) for one in judgements]
-    rows = [one | item for one, item in zip(said, judged, strict=True)]
-    known = dict.fromkeys([*COLUMNS, *(name for row in (*said, *judged) for name in row)])
-    names = [name for name in known if any(row.get(name) is not None for row in rows)]
+    valid, _ = counted(snapshot(engine), task or None)
+    if newest_guideline:
+        valid = [annotation for annotation in valid if not annotation.is_outdated]
+    label_rows = [_said_by(annotation) for annotation in valid]
+    item_rows = [_judged(annotation) for annotation in valid]
+    rows = [labels | item for labels, item in zip(label_rows, item_rows, strict=True)]
+    all_names = dict.fromkeys([*COLUMNS, *(name for row in (*label_rows, *item_rows) for name in row)])
+    names = []
+    for name in all_names:
+        if any(row.get(name) is not None for row in rows):
+            names.append(name)
     if file.lower().endswith(".xlsx"):
         write_workbook(file, names, ([row.get(name) for name in names] for row in rows))
         return len(rows)
-    with Path(file).open(
-        "w", encoding="utf-8-sig", errors="replace", newline=""
-    ) as output:  # Excel knows UTF-8 by its mark
+    # Excel recognizes UTF-8 only by its byte order mark.
+    with Path(file).open("w", encoding="utf-8-sig", errors="replace", newline="") as output:
         table = csv.writer(output)
         table.writerow(names)
         table.writerows([cell(row.get(name)) for name in names] for row in rows)
     return len(rows)
 
 
-def _said_by(one: Judgement) -> dict[str, Any]:
+def _said_by(annotation: Judgement) -> dict[str, Any]:
+    """Return the spreadsheet columns that describe an annotation."""
+    timestamp = None
+    if annotation.time is not None:
+        timestamp = f"{datetime.fromtimestamp(annotation.time):%Y-%m-%d %H:%M:%S}"
     return {
-        "annotator": one.annotator,
-        "time": None if one.time is None else f"{datetime.fromtimestamp(one.time):%Y-%m-%d %H:%M:%S}",
-        "seconds": None if one.seconds is None else round(one.seconds, 1),
-        "task": one.task,
-        "comment": one.comment or None,
-        "verdict": "yes" if one.is_verdict else None,
-        "guideline": "earlier" if one.is_outdated else None,
-        **dict(_said(one)),
+        "annotator": annotation.annotator,
+        "time": timestamp,
+        "seconds": None if annotation.seconds is None else round(annotation.seconds, 1),
+        "task": annotation.task,
+        "comment": annotation.comment or None,
+        "verdict": "yes" if annotation.is_verdict else None,
+        "guideline": "earlier" if annotation.is_outdated else None,
+        **dict(_said(annotation)),
     }
 
 
-def _judged(one: Judgement) -> dict[str, Any]:
-    prompt = one.item.prompt
-    told = (
-        [Message("user", prompt)]
-        if isinstance(prompt, str)
-        else [Message(turn["role"], turn["content"], turn) for turn in prompt]
-    )
-    turns = without_facts(told)
-    prompt = turns[0].content if len(turns) == 1 else "\n\n".join(f"{turn.role}: {turn.content}" for turn in turns)
-    facts = "\n\n".join(text for turn in told if FACTS in turn.extra for text in passages_in(turn))
-    responses = {f"response_{letter}": text for letter, text in zip(LETTERS, one.texts, strict=False)}
-    models = {f"model_{letter}": model for letter, model in zip(LETTERS, one.models, strict=False)}
-    return {"prompt": prompt, **responses, **models, "facts": facts or None, "item": one.item_id}
+def _judged(annotation: Judgement) -> dict[str, Any]:
+    """Return the spreadsheet columns that describe the annotated item."""
+    prompt = annotation.item.prompt
+    if isinstance(prompt, str):
+        stored_turns = [Message("user", prompt)]
+    else:
+        stored_turns = [Message(turn["role"], turn["content"], turn) for turn in prompt]
+    turns = without_facts(stored_turns)
+    prompt = "\n\n".join(f"{turn.role}: {turn.content}" for turn in turns)
+    if len(turns) == 1:
+        prompt = turns[0].content
+    context = "\n\n".join(text for turn in stored_turns if FACTS in turn.extra for text in passages_in(turn))
+    responses = {f"response_{letter}": text for letter, text in zip(LETTERS, annotation.texts, strict=False)}
+    models = {f"model_{letter}": model for letter, model in zip(LETTERS, annotation.models, strict=False)}
+    return {"prompt": prompt, **responses, **models, "facts": context or None, "item": annotation.item_id}
 
 
-def _said(one: Judgement) -> Iterator[tuple[str, Any]]:
-    """What somebody said, as columns."""
-    value = one.value
-    yield from (
-        (f"{name}_{LETTERS[n]}", score)
-        for n, scores in enumerate(value.get("scores", ()))
-        for name, score in scores.items()
-    )
+def _said(annotation: Judgement) -> Iterator[tuple[str, Any]]:
+    """Yield an annotation's label as `(column, value)` pairs."""
+    value = annotation.value
+    for number, scores in enumerate(value.get("scores", ())):
+        for name, score in scores.items():
+            yield f"{name}_{LETTERS[number]}", score
     yield "invented", ", ".join(LETTERS[number] for number in value.get("invented", ())) or None
-    match one.kind:
+    match annotation.kind:
         case "pair":
             winner = value["winner"]
-            yield "choice", LETTERS[winner] if winner is not None else "both_bad" if value.get("both_bad") else "tie"
-            yield "better_model", None if winner is None else one.models[winner]
+            if winner is None:
+                yield "choice", "both_bad" if value.get("both_bad") else "tie"
+                yield "better_model", None
+            else:
+                yield "choice", LETTERS[winner]
+                yield "better_model", annotation.models[winner]
             yield "strength", value.get("strength")
             yield "correction", value.get("correction")
         case "rank":
-            best = [model for model, rank in zip(one.models, value["ranks"], strict=True) if rank == 1]
+            best = [model for model, rank in zip(annotation.models, value["ranks"], strict=True) if rank == 1]
             yield "better_model", best[0] if len(best) == 1 else None
             yield from ((f"rank_{letter}", rank) for letter, rank in zip(LETTERS, value["ranks"], strict=False))
             yield "correction", value.get("correction")
         case "steps":
             names = {1: "right", 0: "neutral", -1: "wrong", None: "-"}
-            steps = zip(steps_of(one.texts[0]), value["labels"], strict=True)
+            steps = zip(steps_of(annotation.texts[0]), value["labels"], strict=True)
             yield "steps", "\n".join(f"{names.get(label, label)}: {step}" for step, label in steps)
         case "spans":
-            spans = [f"{span['category']}: {marked(span, one.texts[0])}" for span in value["spans"]]
+            spans = [f"{span['category']}: {marked(span, annotation.texts[0])}" for span in value["spans"]]
             yield "marked", "\n".join(spans) or "nothing"
         case "write" | "edit":
             yield "text", value["text"]
 
 
 def cell(value: Any) -> Any:
-    """Text that no spreadsheet runs. Programs that separate cells by semicolons, as in many countries, may begin a cell within a text:
-    there a space keeps it from being a formula.
+    """Escape a cell against CSV formula injection.
+
+    Programs that split cells at semicolons, as in many locales, may start a new cell inside a text. A space inserted
+    there keeps it from being a formula.
     """
     if not isinstance(value, str):
         return value
@@ -463,15 +534,16 @@ def cell(value: Any) -> Any:
 
 
 LONGEST = 32_767
-"""Characters that a cell of Excel holds."""
+"""Maximum number of characters in an Excel cell."""
 
 
 def write_workbook(file: str, names: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    """Write a sheet with the names of its columns above the rows. Text stays text, also where it begins as a formula or an address."""
-    import xlsxwriter  # an app that was installed with an earlier release may lack it
+    """Write an Excel sheet with a header row. Text is always stored as text, even if it looks like a formula or URL."""
+    import xlsxwriter  # may be missing if the app was installed with an older release
 
     with xlsxwriter.Workbook(file) as book:
-        sheet, heading = book.add_worksheet(), book.add_format({"bold": True})
+        sheet = book.add_worksheet()
+        heading = book.add_format({"bold": True})
         sheet.freeze_panes(1, 0)
         sheet.set_column(0, max(len(names) - 1, 0), 18)
         sheet.write_row(0, 0, names, heading)
@@ -479,6 +551,8 @@ def write_workbook(file: str, names: Sequence[str], rows: Iterable[Sequence[Any]
             for column, value in enumerate(row):
                 if isinstance(value, str):
                     text = value.encode("utf-8", "replace").decode()
-                    sheet.write_string(line, column, text if len(text) <= LONGEST else f"{text[: LONGEST - 1]}…")
+                    if len(text) > LONGEST:
+                        text = f"{text[: LONGEST - 1]}…"
+                    sheet.write_string(line, column, text)
                 elif value is not None:
                     sheet.write_number(line, column, value)

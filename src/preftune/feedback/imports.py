@@ -1,4 +1,4 @@
-"""Add judgements that were made elsewhere to a project, each with its annotator."""
+"""Import annotations that were made in other tools into a project, together with their annotators."""
 
 from __future__ import annotations
 
@@ -28,141 +28,144 @@ def add_judged(
     by: int | None = None,
     reading: Mapping[str, Any] | None = None,
 ) -> tuple[int, int]:
-    """Add judged items to a task of this name, or to one for each kind and question. Returns how many judgements are new, and the others.
+    """Import annotations into the task with this name, or into one task per kind and question.
 
-    An annotator's newest judgement of an item counts, the others stay in the history; where they have no time, the last one is the newest.
-    Each item counts as finished: nobody is asked to judge it again. Annotators become accounts that nobody can sign in to until they are
-    invited. `source` says where the judgements are from, `by` who adds them, and `reading` what the columns were taken for.
+    Return the numbers of new and of already known annotations.
+
+    An annotator's newest annotation of an item counts, and the others stay in the history; without timestamps, the last
+    one is the newest. Every imported item counts as finished. Annotators become accounts that nobody can sign in to
+    until they are invited. `source` is where the annotations come from, `by` is who adds them, and `reading` is the
+    column mapping that was used.
     """
     groups: dict[tuple[str, str], list[Judgement]] = defaultdict(list)
-    for one in said:
-        groups[one.kind, one.question].append(one)
-    titles, new = _titles(engine, name, list(groups)), 0
-    for group, mine in groups.items():
-        by_item = _by_item(mine)
-        overlap = min(len({one.annotator for one in judged}) for _, judged in by_item.values())
-        task = add_task(engine, titles[group], group[0], overlap=overlap, options=options_for(group[0], mine))
+    for annotation in said:
+        groups[annotation.kind, annotation.question].append(annotation)
+    titles = _titles(engine, name, list(groups))
+    new = 0
+    for (kind, question), group in groups.items():
+        by_item = _by_item(group)
+        overlap = min(len(_get_annotators(votes)) for _, votes in by_item.values())
+        task = add_task(engine, titles[kind, question], kind, overlap=overlap, options=options_for(kind, group))
         with exclusive(engine) as connection:
             by_item = _as_there(connection, task, by_item)
-            key = secrets.token_hex(6)
-            marked = (item._replace(meta={**item.meta, KEY: key}) for item, _ in by_item.values())
-            record(connection, task, key, insert_items(connection, task, marked)[0], source, by, reading)
-            new += _insert(connection, task, {key: judged for key, (_, judged) in by_item.items()})
-            log(
-                connection,
-                by,
-                "imported judgements",
-                {"task": task, "annotators": sorted({one.annotator for one in mine})},
-            )
+            batch_key = secrets.token_hex(6)
+            tagged = (item._replace(meta={**item.meta, KEY: batch_key}) for item, _ in by_item.values())
+            new_items, _ = insert_items(connection, task, tagged)
+            record(connection, task, batch_key, new_items, source, by, reading)
+            new += _insert(connection, task, {key: votes for key, (_, votes) in by_item.items()})
+            log(connection, by, "imported judgements", {"task": task, "annotators": sorted(_get_annotators(group))})
     return new, sum(map(len, groups.values())) - new
 
 
+def _get_annotators(votes: Iterable[Judgement]) -> set[str]:
+    return {vote.annotator for vote in votes}
+
+
 def _titles(engine: Engine, name: str, groups: Sequence[tuple[str, str]]) -> dict[tuple[str, str], str]:
-    """The task of each kind and question. The kind that the task of this name has keeps it: a longer export goes to the same tasks."""
+    """Choose a task name for each `(kind, question)`.
+
+    If a task called `name` exists, its kind keeps that name, so that a longer export goes to the same tasks.
+    """
     with engine.connect() as connection:
-        there = connection.scalar(select(tasks.c.kind).where(tasks.c.name == name))
-    main = [kind for kind, question in groups if not question]
+        existing_kind = connection.scalar(select(tasks.c.kind).where(tasks.c.name == name))
+    main_kinds = [kind for kind, question in groups if not question]
     titles: dict[tuple[str, str], str] = {}
     for kind, question in groups:
-        alone = len([one for one in groups if one[1] == question]) == 1
-        if not question:
-            titles[kind, question] = name if kind == there or (there is None and main == [kind]) else f"{name}: {kind}"
+        if question:
+            title = f"{name}: {question}"
+            if sum(other == question for _, other in groups) > 1:
+                title = f"{title}, {kind}"
+        elif kind == existing_kind or (existing_kind is None and main_kinds == [kind]):
+            title = name
         else:
-            titles[kind, question] = f"{name}: {question}" if alone else f"{name}: {question}, {kind}"
+            title = f"{name}: {kind}"
+        titles[kind, question] = title
     return titles
 
 
 _ByItem = dict[str, tuple[Item, list[Judgement]]]
-"""Items with what was said of them, by their digest."""
+"""Items with their annotations, keyed by digest."""
 
 
-def _by_item(said: Sequence[Judgement]) -> _ByItem:
-    """Judgements by item. The same responses in another order are the same item."""
-    found: _ByItem = {}
-    keys: dict[str, str] = {}
-    for one in said:
-        key = digest(one.item)
-        if one.kind in ("pair", "rank"):
-            key = keys.setdefault(digest(one.item._replace(responses=sorted(one.item.responses, key=str))), key)
-            one = _arranged(one, found[key][0].responses) if key in found else one
-        found.setdefault(key, (one.item, []))[1].append(one)
-    return found
+def _by_item(votes: Sequence[Judgement]) -> _ByItem:
+    """Group annotations by item. The same responses in a different order are the same item."""
+    by_item: _ByItem = {}
+    canonical_keys: dict[str, str] = {}
+    for vote in votes:
+        key = digest(vote.item)
+        if vote.kind in ("pair", "rank"):
+            unordered = digest(vote.item._replace(responses=sorted(vote.item.responses, key=str)))
+            key = canonical_keys.setdefault(unordered, key)
+            if key in by_item:
+                vote = _arranged(vote, by_item[key][0].responses)
+        by_item.setdefault(key, (vote.item, []))[1].append(vote)
+    return by_item
 
 
 def _as_there(connection: Connection, task: int, by_item: _ByItem) -> _ByItem:
-    """The same with each pair in the order in which the task has it already."""
-    there = set(connection.scalars(select(items.c.digest).where(items.c.task == task)))
+    """Reorder each pair to match the order in which the task already has it."""
+    digests = set(connection.scalars(select(items.c.digest).where(items.c.task == task)))
     arranged: _ByItem = {}
-    for item, said in by_item.values():
-        item = as_there(item, there) if said[0].kind == "pair" else item
-        arranged[digest(item)] = item, [_arranged(one, item.responses) for one in said]
+    for item, votes in by_item.values():
+        if votes[0].kind == "pair":
+            item = as_there(item, digests)
+        arranged[digest(item)] = item, [_arranged(vote, item.responses) for vote in votes]
     return arranged
 
 
-def _arranged(one: Judgement, responses: Sequence[tuple[str, str | None]]) -> Judgement:
-    """The judgement of a pair or a ranking with its responses in this order."""
-    given = list(one.item.responses)
-    if given == list(responses):
-        return one
-    order = [given.index(response) for response in responses]
-    value = dict(one.value)
-    if one.kind == "rank":
+def _arranged(vote: Judgement, responses: Sequence[tuple[str, str | None]]) -> Judgement:
+    """Return the annotation of a pair or ranking with its responses permuted into this order."""
+    original = list(vote.item.responses)
+    if original == list(responses):
+        return vote
+    order = [original.index(response) for response in responses]
+    value = dict(vote.value)
+    if vote.kind == "rank":
         value["ranks"] = [value["ranks"][number] for number in order]
     elif value["winner"] is not None:
         value["winner"] = order.index(value["winner"])
-    return one._replace(item=one.item._replace(responses=responses), value=value)
+    return vote._replace(item=vote.item._replace(responses=responses), value=value)
 
 
 class _Past(NamedTuple):
-    """A judgement that is stored: its value, and when it was made if that is known."""
+    """A stored annotation: its value, and its timestamp if known."""
 
     value: Any
     time: float | None
 
 
 def _insert(connection: Connection, task: int, by_item: Mapping[str, Sequence[Judgement]]) -> int:
-    """Add the judgements of each item, by its digest. Returns how many are new."""
-    of_task, now = items.c.task == task, time.time()
-    ids: dict[str, int] = dict(connection.execute(select(items.c.digest, items.c.id).where(of_task)).all())
-    people = _people(connection, {one.annotator for said in by_item.values() for one in said})
-    theirs: dict[tuple[int, int], list[Judgement]] = defaultdict(list)
-    for key, said in by_item.items():
-        for one in said:
-            theirs[ids[key], people[one.annotator]].append(one)
-    known, past = _assigned(connection, of_task), _history(connection, of_task)
-    new = {pair: _newer(said, past[known[pair].id] if pair in known else []) for pair, said in theirs.items()}
-    # an adjudicator does not vote
-    new = {
-        pair: said
-        for pair, said in new.items()
-        if said and (pair not in known or known[pair].state not in (DISPUTED, VERDICT))
-    }
+    """Insert annotations that are keyed by item digest, and return how many are new."""
+    of_task = items.c.task == task
+    now = time.time()
+    item_ids: dict[str, int] = dict(connection.execute(select(items.c.digest, items.c.id).where(of_task)).all())
+    person_ids = _people(connection, {vote.annotator for votes in by_item.values() for vote in votes})
+    by_pair: dict[tuple[int, int], list[Judgement]] = defaultdict(list)  # keyed by (item, person)
+    for key, votes in by_item.items():
+        for vote in votes:
+            by_pair[item_ids[key], person_ids[vote.annotator]].append(vote)
+    existing = _assigned(connection, of_task)
+    history = _history(connection, of_task)
+    new = _select_new_votes(by_pair, existing, history)
     if not new:
         return 0
-    fresh = [
-        {"item": item, "person": who, "shown": [], "state": "done", "expires": now}
-        for item, who in new
-        if (item, who) not in known
-    ]
-    if fresh:
-        connection.execute(insert(assignments), fresh)
-    for again in [
-        known[pair].id for pair in new if pair in known and known[pair].state != "done"
-    ]:  # handed out or skipped here
-        connection.execute(update(assignments).where(assignments.c.id == again).values(state="done", expires=now))
-    given = _assigned(connection, of_task)
-    values = [
-        {
-            "assignment": (assignment := given[pair].id),
-            "key": f"{UNDATED if one.time is None else DATED}{assignment}-{len(past[assignment]) + number}",
-            "value": dict(one.value),
-            "seconds": one.seconds,
-            "created": now if one.time is None else one.time,
-        }
-        for pair, said in new.items()
-        for number, one in enumerate(said)
-    ]
-    connection.execute(insert(judgements), values)
+    _mark_assignments_done(connection, list(new), existing, now)
+    assigned = _assigned(connection, of_task)
+    rows = []
+    for pair, votes in new.items():
+        assignment = assigned[pair].id
+        for version, vote in enumerate(votes, start=len(history[assignment])):
+            prefix = UNDATED if vote.time is None else DATED
+            rows.append(
+                {
+                    "assignment": assignment,
+                    "key": f"{prefix}{assignment}-{version}",
+                    "value": dict(vote.value),
+                    "seconds": vote.seconds,
+                    "created": now if vote.time is None else vote.time,
+                }
+            )
+    connection.execute(insert(judgements), rows)
     withdrawn = and_(
         assignments.c.state == "done", assignments.c.person.in_(select(persons.c.id).where(persons.c.disabled))
     )
@@ -171,45 +174,82 @@ def _insert(connection: Connection, task: int, by_item: Mapping[str, Sequence[Ju
         select(func.count()).where(assignments.c.item == items.c.id, assignments.c.state == "done").scalar_subquery()
     )
     connection.execute(update(items).where(of_task).values(done=count))
-    return len(values)
+    return len(rows)
+
+
+def _select_new_votes(
+    by_pair: Mapping[tuple[int, int], list[Judgement]],
+    existing: Mapping[tuple[int, int], Any],
+    history: Mapping[int, list[_Past]],
+) -> dict[tuple[int, int], list[Judgement]]:
+    """Keep the annotations that are not stored yet, keyed by `(item, person)`."""
+    new = {}
+    for pair, votes in by_pair.items():
+        stored: list[_Past] = []
+        if pair in existing:
+            if existing[pair].state in (DISPUTED, VERDICT):
+                continue  # an item's adjudicator does not vote on it
+            stored = history[existing[pair].id]
+        unstored = _newer(votes, stored)
+        if unstored:
+            new[pair] = unstored
+    return new
+
+
+def _mark_assignments_done(
+    connection: Connection, pairs: Sequence[tuple[int, int]], existing: Mapping[tuple[int, int], Any], now: float
+) -> None:
+    """Give each `(item, person)` an assignment in the state `done`."""
+    missing = [
+        {"item": item, "person": person, "shown": [], "state": "done", "expires": now}
+        for item, person in pairs
+        if (item, person) not in existing
+    ]
+    if missing:
+        connection.execute(insert(assignments), missing)
+    for pair in pairs:
+        if pair in existing and existing[pair].state != "done":  # it was assigned or skipped in this project
+            statement = update(assignments).where(assignments.c.id == existing[pair].id)
+            connection.execute(statement.values(state="done", expires=now))
 
 
 def _assigned(connection: Connection, of_task: Any) -> dict[tuple[int, int], Any]:
-    """The assignments of a task by item and person."""
+    """Load a task's assignments, keyed by `(item, person)`."""
     rows = connection.execute(select(assignments).join(items).where(of_task))
     return {(row.item, row.person): row for row in rows}
 
 
 def _history(connection: Connection, of_task: Any) -> dict[int, list[_Past]]:
-    """What is stored of each assignment, the oldest first."""
-    past: dict[int, list[_Past]] = defaultdict(list)
-    for row in connection.execute(
-        select(judgements, SAID_AT).select_from(SAID).where(of_task).order_by(judgements.c.id)
-    ):
-        past[row.assignment].append(_Past(row.value, row.said_at))
-    return past
+    """Load the stored annotations of each assignment, oldest first."""
+    query = select(judgements, SAID_AT).select_from(SAID).where(of_task).order_by(judgements.c.id)
+    history: dict[int, list[_Past]] = defaultdict(list)
+    for row in connection.execute(query):
+        history[row.assignment].append(_Past(row.value, row.said_at))
+    return history
 
 
-def _newer(said: list[Judgement], past: Sequence[_Past]) -> list[Judgement]:
-    """Those of a person's judgements of an item that are not stored, in their order. Dated ones must be newer than what is stored."""
-    if all(one.time is not None for one in said):
-        said = sorted(said, key=lambda one: one.time or 0.0)
-    latest = max((one.time for one in past if one.time is not None), default=-math.inf)
-    left, new = list(past), list[Judgement]()
-    for one in said:
-        same = next(
-            (old for old in left if old.value == one.value and (None in (old.time, one.time) or old.time == one.time)),
-            None,
-        )
-        if same is not None:
-            left.remove(same)
-        elif one.time is None or one.time > latest:
-            new.append(one)
+def _newer(votes: list[Judgement], stored: Sequence[_Past]) -> list[Judgement]:
+    """Return a person's annotations of an item that are not stored, in order. Dated ones must postdate stored ones."""
+    if all(vote.time is not None for vote in votes):
+        votes = sorted(votes, key=lambda vote: vote.time or 0.0)
+    latest = max((old.time for old in stored if old.time is not None), default=-math.inf)
+    unmatched = list(stored)
+    new = []
+    for vote in votes:
+        duplicate = next((old for old in unmatched if _is_same_annotation(old, vote)), None)
+        if duplicate is not None:
+            unmatched.remove(duplicate)
+        elif vote.time is None or vote.time > latest:
+            new.append(vote)
     return new
 
 
+def _is_same_annotation(old: _Past, vote: Judgement) -> bool:
+    return old.value == vote.value and (None in (old.time, vote.time) or old.time == vote.time)
+
+
 def _people(connection: Connection, names: set[str]) -> dict[str, int]:
-    """Ids of the annotators of these names, who are added where they are new. `Bob`, `bob` and `Bob ` are one person."""
+    """Return the ids of these annotators, creating accounts for new ones. `Bob`, `bob` and `Bob ` are one person."""
     known = {
         _plain(name): person
         for name, person in connection.execute(select(persons.c.name, persons.c.id).order_by(persons.c.id.desc()))
@@ -226,13 +266,14 @@ def _plain(name: str) -> str:
 
 
 def options_for(kind: str, said: Sequence[Judgement]) -> dict[str, Any]:
-    """The options that a task needs for these answers."""
+    """Infer the options (scale, attributes, categories) that a task needs to hold these annotations."""
     if kind == "rate":
-        scores = [(name, value) for one in said for scores in one.value["scores"] for name, value in scores.items()]
+        per_response = [scores for vote in said for scores in vote.value["scores"]]
+        ratings = [rating for scores in per_response for rating in scores.items()]
         return {
-            "scale": max(5, *(math.ceil(value) for _, value in scores)),
-            "attributes": list(dict.fromkeys(name for name, _ in scores)),
+            "scale": max(5, *(math.ceil(value) for _, value in ratings)),
+            "attributes": list(dict.fromkeys(name for name, _ in ratings)),
         }
     if kind == "spans":
-        return {"categories": sorted({span["category"] for one in said for span in one.value["spans"]})}
+        return {"categories": sorted({span["category"] for vote in said for span in vote.value["spans"]})}
     return {}

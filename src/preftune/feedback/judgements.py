@@ -1,4 +1,4 @@
-"""What people said: a judgement with its item and annotator, and why some do not count. Whoever counts judgements asks here."""
+"""Queries for annotations (human labels), and the single definition of which ones count and why others do not."""
 
 from __future__ import annotations
 
@@ -16,17 +16,19 @@ from preftune.feedback.guidelines import newest
 from preftune.feedback.new_items import COMPARED, Item
 from preftune.feedback.schema import assignments, items, judgements, persons, responses, tasks
 
-DISPUTED, VERDICT = "disputed", "verdict"
-"""States of an adjudicator's assignment, before and after they decided."""
+DISPUTED = "disputed"
+"""State of an adjudicator's assignment before they decide."""
+VERDICT = "verdict"
+"""State of an adjudicator's assignment after they decide."""
 KEPT = "kept"
-"""State of a judgement that counts, but holds no place: the item was given out again."""
+"""State of an annotation that counts but occupies no slot, because the item was reopened for more annotators."""
 JUDGED = ("done", "late", KEPT, VERDICT)
-"""States of what somebody has judged."""
+"""States of assignments that have been annotated."""
 
 ASSIGNED = assignments.join(persons).join(items).join(tasks)
-"""What was given to whom, for `select(...).select_from(...)`."""
+"""Assignments joined with their person, item and task, for `select(...).select_from(...)`."""
 SAID = judgements.join(assignments).join(persons).join(items).join(tasks)
-"""The same with every judgement of it."""
+"""The same join with one row per annotation."""
 DECIDED = select(assignments.c.item).join(persons).where(assignments.c.state == VERDICT, ~persons.c.disabled)
 """The items on which an adjudicator has decided."""
 PRESENT = and_(items.c.removed.is_(None), tasks.c.removed.is_(None))
@@ -35,7 +37,7 @@ PRESENT = and_(items.c.removed.is_(None), tasks.c.removed.is_(None))
 _later = judgements.alias()
 _has_later = exists().where(_later.c.assignment == judgements.c.assignment, _later.c.id > judgements.c.id)
 IS_NEWEST = and_(judgements.c.value.is_not(None), ~_has_later)
-"""The annotator neither changed the judgement nor took it back. A row without a value is none: it takes one back."""
+"""The annotation was neither edited nor retracted. A row without a value is a retraction, not an annotation."""
 _REASONS = (
     (_has_later.where(_later.c.value.is_not(None)), "replaced by a newer one"),
     (_has_later, "taken back"),
@@ -46,23 +48,26 @@ _REASONS = (
     (items.c.gold.is_not(None), "gold items check annotators only"),
 )
 UNUSED = case(*_REASONS)
-"""Why a judgement does not count; null for one that does."""
+"""Why an annotation does not count; null if it does."""
 COUNTS = and_(judgements.c.value.is_not(None), *(~reason for reason, _ in _REASONS[1:]))
 IS_VOTE = and_(COUNTS, assignments.c.state != VERDICT)
-"""A judgement that counts and is no adjudicator's verdict."""
+"""The annotation counts and is not an adjudicator's verdict."""
 UNDO = "undo-"
-"""How the keys of judgements begin that an undo added."""
-IMPORTED = UNDATED, DATED = "imported-", "dated-"
-"""The same of those that were made elsewhere, and may say when."""
+"""Key prefix of the rows that an undo adds."""
+UNDATED = "imported-"
+"""Key prefix of imported annotations without a timestamp."""
+DATED = "dated-"
+"""Key prefix of imported annotations with a timestamp."""
+IMPORTED = (UNDATED, DATED)
 SAID_AT = case((judgements.c.key.startswith(UNDATED), null()), else_=judgements.c.created).label("said_at")
-"""When somebody said it; null where a file from elsewhere does not tell."""
+"""When the annotation was made; null if it was imported without a timestamp."""
 UNKNOWN = "unknown annotator"
 
 
 def has_words(search: str) -> ColumnElement[bool]:
-    """Whether an item's prompt or one of its responses has these words."""
+    """Build the SQL condition that an item's prompt or one of its responses contains `search`."""
     as_stored = json.dumps(search)[1:-1]
-    is_text = ~responses.c.text.startswith("pictures/")  # the name of a picture says nothing
+    is_text = ~responses.c.text.startswith("pictures/")  # an image's file name is only a hash
     in_response = exists().where(
         responses.c.item == items.c.id, is_text, responses.c.text.icontains(search, autoescape=True)
     )
@@ -70,45 +75,48 @@ def has_words(search: str) -> ColumnElement[bool]:
 
 
 class Judgement(NamedTuple):
-    """What one annotator said of one item."""
+    """One annotator's label for one item."""
 
     kind: str
     item: Item
     annotator: str
     value: Mapping[str, Any]
-    """What they said, as `kinds` describes it."""
+    """The label, in the format that `kinds` defines."""
     seconds: float | None = None
     time: float | None = None
-    """When they said it, in seconds since 1970; None where a file from elsewhere does not tell."""
+    """Unix timestamp; None if it was imported without one."""
     question: str = ""
-    """What they were asked, where a file has several questions about the same items. Each becomes a task of its own."""
+    """The question asked, if a file has several questions about the same items. Each becomes a separate task."""
     task: str = ""
-    """The name of its task. This and all below is known of what a project has."""
+    """The task's name. This field and the following ones are only set for annotations read from a project."""
     id: int = 0
     item_id: int = 0
     shown: Sequence[int] = ()
-    """Numbers of the responses in the order of the screen; empty where that is unknown."""
+    """Response numbers in display order; empty if unknown."""
     comment: str | None = None
     is_verdict: bool = False
-    """Whether an adjudicator decided on a disputed item: this is no vote."""
+    """Whether this is an adjudicator's decision on a disputed item, rather than a vote."""
     is_outdated: bool = False
-    """Whether it was not made by the guideline as it is now."""
+    """Whether it was made under an older version of the guideline."""
 
     @property
     def texts(self) -> list[str]:
-        """Those of the responses."""
+        """The response texts."""
         return [text for text, _ in self.item.responses]
 
     @property
     def models(self) -> list[str | None]:
-        """The models that the responses are from, None where that is unknown."""
+        """The model of each response, or None if unknown."""
         return [model for _, model in self.item.responses]
 
 
 def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], Counter[str]]:
-    """The judgements that count, and how many others there are, by reason. `task` is a name; None takes all tasks."""
+    """Load the annotations that count, and the number of excluded ones by reason.
+
+    `task` is a task name; None selects all tasks.
+    """
     of_task = true() if task is None else tasks.c.name == task
-    about = (
+    context_columns = (
         items.c.task.label("of_task"),
         assignments.c.item,
         assignments.c.shown,
@@ -117,48 +125,62 @@ def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], C
         tasks.c.name.label("task"),
         persons.c.name,
     )
-    said = (
-        select(judgements, SAID_AT, *about, UNUSED.label("unused"))
+    query = (
+        select(judgements, SAID_AT, *context_columns, UNUSED.label("unused"))
         .select_from(SAID)
         .where(of_task, judgements.c.value.is_not(None))
     )
-    drawn = select(assignments).select_from(ASSIGNED).where(of_task, assignments.c.chance.is_not(None))
-    in_order = (
+    sampled = select(assignments).select_from(ASSIGNED).where(of_task, assignments.c.chance.is_not(None))
+    ordered_responses = (
         select(responses).select_from(responses.join(items).join(tasks)).where(of_task).order_by(responses.c.number)
     )
-    project, unused = project_id(engine), Counter[str]()
+    project = project_id(engine)
     with engine.connect() as connection:
-        rows = connection.execute(said.order_by(judgements.c.id)).all()
-        chances = {row.item: {"chance": row.chance, "pool": row.pool} for row in connection.execute(drawn)}
+        rows = connection.execute(query.order_by(judgements.c.id)).all()
+        chances = {row.item: {"chance": row.chance, "pool": row.pool} for row in connection.execute(sampled)}
         texts = defaultdict[int, list[tuple[str, str | None]]](list)
-        for row in connection.execute(in_order):
+        for row in connection.execute(ordered_responses):
             texts[row.item].append((row.text, row.model))
-        judged = {row.item for row in rows if row.unused is None}
-        now = {number: newest(connection, number) for number in {row.of_task for row in rows}}
-        by_id = {
-            row.id: Item(
-                row.prompt, texts[row.id], {**row.meta, "project": project, **chances.get(row.id, {})}, row.gold
-            )
-            for row in connection.execute(select(items).select_from(items.join(tasks)).where(of_task))
-            if row.id in judged
-        }
-    found = []
+        annotated_ids = {row.item for row in rows if row.unused is None}
+        task_ids = {row.of_task for row in rows}
+        current_guidelines = {task_id: newest(connection, task_id) for task_id in task_ids}
+        items_by_id = {}
+        for row in connection.execute(select(items).select_from(items.join(tasks)).where(of_task)):
+            if row.id in annotated_ids:
+                meta = {**row.meta, "project": project, **chances.get(row.id, {})}
+                items_by_id[row.id] = Item(row.prompt, texts[row.id], meta, row.gold)
+    valid = []
+    excluded = Counter[str]()
     for row in rows:
         if row.unused is not None:
-            unused[row.unused] += 1
+            excluded[row.unused] += 1
             continue
-        is_outdated = bool(now[row.of_task].text.strip()) and (row.guideline or 0) < now[row.of_task].id
-        about_it = row.task, row.id, row.item, row.shown, row.comment, row.state == VERDICT, is_outdated
-        found.append(Judgement(row.kind, by_id[row.item], row.name, row.value, row.seconds, row.said_at, "", *about_it))
-    return found, unused
+        guideline = current_guidelines[row.of_task]
+        annotation = Judgement(
+            kind=row.kind,
+            item=items_by_id[row.item],
+            annotator=row.name,
+            value=row.value,
+            seconds=row.seconds,
+            time=row.said_at,
+            task=row.task,
+            id=row.id,
+            item_id=row.item,
+            shown=row.shown,
+            comment=row.comment,
+            is_verdict=row.state == VERDICT,
+            is_outdated=bool(guideline.text.strip()) and (row.guideline or 0) < guideline.id,
+        )
+        valid.append(annotation)
+    return valid, excluded
 
 
 def judgements_after(
     engine: Engine, last: int = 0, count: int = 1000, task: int | None = None
 ) -> Iterator[dict[str, Any]]:
-    """The next judgements behind the one with the id `last`, as JSON objects.
+    """Yield up to `count` annotations with an id greater than `last`, as JSON objects.
 
-    A newer one with the same `assignment` replaces an older one, and takes it back where its `value` is None.
+    A newer one with the same `assignment` replaces an older one, or retracts it if its `value` is None.
     """
     query = (
         select(
@@ -175,16 +197,18 @@ def judgements_after(
         .order_by(judgements.c.id)
         .limit(count)
     )
+    if task is not None:
+        query = query.where(items.c.task == task)
     with engine.connect() as connection:
-        rows = connection.execute(query if task is None else query.where(items.c.task == task)).all()
+        rows = connection.execute(query).all()
         texts = defaultdict(list)
         of_items = (
             select(responses)
             .where(responses.c.item.in_({row.item for row in rows}))
             .order_by(responses.c.item, responses.c.number)
         )
-        for one in connection.execute(of_items):
-            texts[one.item].append({"text": one.text, "model": one.model})
+        for response in connection.execute(of_items):
+            texts[response.item].append({"text": response.text, "model": response.model})
     for row in rows:
         yield {
             "id": row.id,
@@ -205,7 +229,7 @@ def judgements_after(
 
 @dataclass(frozen=True, slots=True)
 class Learned:
-    """How many judgements of a task a model learned from, and who made them."""
+    """How many annotations of a task a model was trained on, and who made them."""
 
     id: int
     task: str
@@ -214,31 +238,29 @@ class Learned:
 
 
 def learned_from(engine: Engine, ids: Set[int]) -> list[Learned]:
-    """The tasks of these judgements, the one with the most of them first."""
-    query = select(judgements.c.id, tasks.c.id.label("task"), tasks.c.name, persons.c.name.label("person")).select_from(
-        SAID
-    )
-    made: dict[tuple[int, str], list[str]] = defaultdict(list)
+    """Summarize the annotations with these ids by task, the task with the most annotations first."""
+    columns = (judgements.c.id, tasks.c.id.label("task"), tasks.c.name, persons.c.name.label("person"))
+    annotators_by_task: dict[tuple[int, str], list[str]] = defaultdict(list)
     with engine.connect() as connection:
-        for row in connection.execute(query):
+        for row in connection.execute(select(*columns).select_from(SAID)):
             if row.id in ids:
-                made[row.task, row.name].append(row.person)
-    found = [Learned(task, name, len(by), tuple(sorted(set(by)))) for (task, name), by in made.items()]
-    return sorted(found, key=lambda one: -one.judgements)
+                annotators_by_task[row.task, row.name].append(row.person)
+    summaries = [
+        Learned(task, name, len(annotators), tuple(sorted(set(annotators))))
+        for (task, name), annotators in annotators_by_task.items()
+    ]
+    return sorted(summaries, key=lambda summary: -summary.judgements)
 
 
 def judged_since(engine: Engine, last: int) -> list[Any]:
-    """The prompt of each judgement after the one with the id `last`. Whether a model got better is none of them."""
-    of_data = ~tasks.c.name.startswith(COMPARED, autoescape=True)
+    """Return the prompt of each vote with an id greater than `last`, excluding before/after model comparisons."""
+    is_data_task = ~tasks.c.name.startswith(COMPARED, autoescape=True)
+    query = select(items.c.prompt).select_from(SAID).where(judgements.c.id > last, IS_VOTE, is_data_task)
     with engine.connect() as connection:
-        return [
-            *connection.scalars(
-                select(items.c.prompt).select_from(SAID).where(judgements.c.id > last, IS_VOTE, of_data)
-            )
-        ]
+        return list(connection.scalars(query))
 
 
 def outdated(engine: Engine, ids: Set[int]) -> int:
-    """How many of these judgements count no more: they were changed, taken back or withdrawn."""
+    """Return how many of these annotations no longer count because they were edited, retracted or withdrawn."""
     with engine.connect() as connection:
         return len(ids - set(connection.scalars(select(judgements.c.id).select_from(SAID).where(COUNTS))))

@@ -1,4 +1,7 @@
-"""The kinds of tasks: an annotator's answer, checked, in terms of the responses' own numbers instead of their places on the screen."""
+"""Annotation task kinds (pairwise comparison, ranking, rating, step labels, error spans, writing and editing).
+
+Each kind validates a submitted form and converts it from screen positions to response numbers.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,12 @@ from preftune.errors import UserError
 from preftune.language import t
 
 Form = Mapping[str, str]
-"""The fields of the page's form."""
+"""The fields of the submitted form."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShownItem:
-    """What an annotator saw: the task's options, the responses' texts by number, and their numbers in the order of the screen."""
+    """What an annotator saw: the task's options, the response texts by number, and the numbers in display order."""
 
     options: Mapping[str, Any]
     texts: Sequence[str]
@@ -28,89 +31,112 @@ class ShownItem:
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of task. `read` makes a judgement of the form's fields; `responses` is the least and the largest number of them."""
+    """A kind of task. `read` parses a form into an annotation; `responses` is the minimum and maximum per item."""
 
     name: str
     responses: tuple[int, int]
     read: Callable[[Form, ShownItem], dict[str, Any]]
     options: Mapping[str, Any]
-    """The options of a task of this kind, with their defaults."""
+    """The options that tasks of this kind accept, with their defaults."""
 
 
 def _pair(form: Form, shown: ShownItem) -> dict[str, Any]:
-    """{"winner": number or None, "both_bad": bool, "strength": 1 to 3 or None}, and what `_besides` gives."""
+    """Parse `{"winner": number or None, "both_bad": bool, "strength": 1 to 3 or None}` and the extra fields."""
     choice = _one_of(form, "choice", ("a", "b", "tie", "both_bad"))
     winner = {"a": shown.order[0], "b": shown.order[1]}.get(choice)
-    strength = _whole(form["strength"], "strength", 1, 3) if winner is not None and form.get("strength") else None
+    strength = None
+    if winner is not None and form.get("strength"):
+        strength = _whole(form["strength"], "strength", 1, 3)
     return {"winner": winner, "both_bad": choice == "both_bad", "strength": strength, **_besides(form, shown)}
 
 
 def _rank(form: Form, shown: ShownItem) -> dict[str, Any]:
-    """{"ranks": [rank of response 0, ...]}, and what `_besides` gives. 1 is the best, equal ranks are ties, and no rank is left out."""
-    given = [_whole(form.get(f"rank_{place}", ""), "rank", 1, len(shown.order)) for place in range(len(shown.order))]
-    levels = {rank: level for level, rank in enumerate(sorted(set(given)), start=1)}
-    return {"ranks": _by_number([levels[rank] for rank in given], shown), **_besides(form, shown)}
+    """Parse `{"ranks": [rank of response 0, ...]}` and the extra fields.
+
+    The ranking is dense: 1 is the best, equal ranks are ties, and no rank is skipped.
+    """
+    count = len(shown.order)
+    submitted = [_whole(form.get(f"rank_{position}", ""), "rank", 1, count) for position in range(count)]
+    dense_ranks = {rank: level for level, rank in enumerate(sorted(set(submitted)), start=1)}
+    return {"ranks": _by_number([dense_ranks[rank] for rank in submitted], shown), **_besides(form, shown)}
 
 
 def _besides(form: Form, shown: ShownItem) -> dict[str, Any]:
-    """What is asked beside the comparison: "scores" as of ratings, "correction" where the annotator also wrote an answer that is not on the
-    page, and what `_invented` gives.
+    """Parse the optional fields of a comparison.
+
+    These are "scores" (as in a rating task), "correction" (a response written by the annotator that differs from those
+    on the page) and the hallucination flags.
     """
-    text = _text(form, "correction") if shown.options.get("comments") else ""
-    corrected = {"correction": text} if text and text not in map(str.strip, shown.texts) else {}
-    scores = {"scores": _scores(form, shown)} if shown.options.get("attributes") else {}
-    return {**scores, **corrected, **_invented(form, shown)}
+    extras: dict[str, Any] = {}
+    if shown.options.get("attributes"):
+        extras["scores"] = _scores(form, shown)
+    if shown.options.get("comments"):
+        correction = _text(form, "correction")
+        if correction and correction not in map(str.strip, shown.texts):
+            extras["correction"] = correction
+    return {**extras, **_invented(form, shown)}
 
 
 def _invented(form: Form, shown: ShownItem) -> dict[str, list[int]]:
-    """{"invented": [numbers]} of the responses that say something that is not there, where the annotator marked any."""
-    found = sorted(number for place, number in enumerate(shown.order) if form.get(f"invented_{place}"))
-    return {"invented": found} if found else {}
+    """Parse `{"invented": [numbers]}`, the responses flagged as hallucinated. Return `{}` if there are none."""
+    flagged = sorted(number for position, number in enumerate(shown.order) if form.get(f"invented_{position}"))
+    return {"invented": flagged} if flagged else {}
 
 
 def _rate(form: Form, shown: ShownItem) -> dict[str, Any]:
-    """{"scores": [{attribute: score}, ...]} by response, and what `_invented` gives."""
+    """Parse `{"scores": [{attribute: score}, ...]}`, indexed by response, and the hallucination flags."""
     return {"scores": _scores(form, shown), **_invented(form, shown)}
 
 
 def _scores(form: Form, shown: ShownItem) -> list[dict[str, int]]:
-    highest, attributes = int(shown.options["scale"]), shown.options["attributes"]
-    score = lambda place, name: _whole(form.get(f"{name}_{place}", ""), name, 1, highest)
-    return _by_number([{name: score(place, name) for name in attributes} for place in range(len(shown.order))], shown)
+    highest = int(shown.options["scale"])
+    attributes = shown.options["attributes"]
+    scores = []
+    for position in range(len(shown.order)):
+        scores.append({name: _whole(form.get(f"{name}_{position}", ""), name, 1, highest) for name in attributes})
+    return _by_number(scores, shown)
 
 
 def _steps(form: Form, shown: ShownItem) -> dict[str, Any]:
-    """{"labels": [1, 0 or -1 for each step]}. Steps after the first wrong one may be left open: they are None."""
+    """Parse `{"labels": [1, 0 or -1 per step]}`. Steps after the first wrong one may be unlabeled (None)."""
     count = len(steps_of(shown.texts[0]))
-    labels = [None if not form.get(f"step_{n}") else _whole(form[f"step_{n}"], "step", -1, 1) for n in range(count)]
-    if any(label is None for label in labels[: labels.index(-1) if -1 in labels else count]):
+    labels: list[int | None] = [None] * count
+    for step in range(count):
+        if form.get(f"step_{step}"):
+            labels[step] = _whole(form[f"step_{step}"], "step", -1, 1)
+    required = labels.index(-1) if -1 in labels else count
+    if None in labels[:required]:
         raise UserError("a step has no label yet", where="steps")
     return {"labels": labels}
 
 
 def _spans(form: Form, shown: ShownItem) -> dict[str, Any]:
-    """{"spans": [{"start", "end", "category"}]}: characters of the response, `end` exclusive. No span says that nothing is wrong.
+    """Parse `{"spans": [{"start", "end", "category"}]}`: character offsets with `end` exclusive.
 
-    In a picture a span is a frame: `left`, `top`, `width` and `height` as shares of the picture's. The page's script sends the places as
-    JSON. Without it the form has the passages of each category, as `passages` writes them.
+    An empty list means that nothing is wrong. In an image, a span is a bounding box: `left`, `top`, `width` and
+    `height` as fractions of the image size. The page's script sends the spans as JSON. Without JavaScript, the form has
+    the passages of each category in the format of `format_marked_passages`.
     """
-    text, categories = shown.texts[0], shown.options["categories"]
-    places, read, check = (FRAME, _typed_frame, _frame) if is_picture(text) else (("start", "end"), _place, _span)
+    text = shown.texts[0]
+    categories = shown.options["categories"]
+    fields: Sequence[str] = ("start", "end")
+    parse_line: Callable[[str, str, str], Sequence[float]] = _place
+    validate = _span
+    if is_picture(text):
+        fields = FRAME
+        parse_line = _typed_frame
+        validate = _frame
     if form.get("spans"):
-        spans = [check(one, text, categories) for one in _json_list(form["spans"])]
+        spans = [validate(span, text, categories) for span in _json_list(form["spans"])]
     else:
-        lines = [
-            (name, line.strip())
-            for name in categories
-            for line in form.get(f"passages_{name}", "").splitlines()
-            if line.strip()
-        ]
-        spans = [dict(zip(places, read(line, text, name), strict=True), category=name) for name, line in lines]
-    return {
-        "spans": sorted(
-            {json.dumps(one): one for one in spans}.values(), key=lambda one: tuple(one[name] for name in places)
-        )
-    }
+        spans = []
+        for category in categories:
+            for line in form.get(f"passages_{category}", "").splitlines():
+                if line.strip():
+                    coordinates = parse_line(line.strip(), text, category)
+                    spans.append(dict(zip(fields, coordinates, strict=True), category=category))
+    unique = {json.dumps(span): span for span in spans}
+    return {"spans": sorted(unique.values(), key=lambda span: tuple(span[name] for name in fields))}
 
 
 def _json_list(text: str) -> list[Any]:
@@ -124,7 +150,7 @@ def _json_list(text: str) -> list[Any]:
 
 
 def _span(sent: Any, text: str, categories: Sequence[str]) -> dict[str, Any]:
-    """A marked place, checked: the same text must stand there as on the page."""
+    """Validate a submitted span: its text must match the response at those offsets."""
     match sent:
         case {"start": int(start), "end": int(end), "category": str(category), "text": str(passage)} if (
             0 <= start < end and text[start:end] == passage and category in categories
@@ -139,31 +165,34 @@ FRAME = ("left", "top", "width", "height")
 
 
 def _frame(sent: Any, text: str, categories: Sequence[str]) -> dict[str, Any]:
-    """A marked frame, checked: it lies in the picture."""
-    known = sent if isinstance(sent, Mapping) and sent.get("category") in categories else {}
-    sides = [round(float(side), 4) for side in map(known.get, FRAME) if isinstance(side, int | float)]
-    if len(sides) == len(FRAME):
-        left, top, width, height = sides
-        if min(left, top) >= 0 < min(width, height) and max(left + width, top + height) < 1.001:
-            return {**dict(zip(FRAME, sides, strict=True)), "category": known["category"]}
+    """Validate a submitted bounding box: it must lie within the image."""
+    if isinstance(sent, Mapping) and sent.get("category") in categories:
+        sides = [round(float(side), 4) for side in map(sent.get, FRAME) if isinstance(side, int | float)]
+        if len(sides) == len(FRAME):
+            left, top, width, height = sides
+            if min(left, top) >= 0 and min(width, height) > 0 and max(left + width, top + height) < 1.001:
+                return {**dict(zip(FRAME, sides, strict=True)), "category": sent["category"]}
     raise UserError(
         "what is marked does not lie in the picture", where="spans", fix="Reload the page and mark it again."
     )
 
 
 def _typed_frame(line: str, text: str, category: str) -> list[float]:
-    """A frame that somebody typed, in percent."""
+    """Parse a bounding box that was typed as four percentages."""
     sides = [float(number) / 100 for number in re.findall(r"\d+(?:\.\d+)?", line)]
     frame = _frame(dict(zip(FRAME, sides, strict=False), category=category), text, [category])
     return [frame[side] for side in FRAME]
 
 
 def _place(line: str, text: str, category: str) -> tuple[int, int]:
-    """Where a passage stands; `the #2` is the second place of `the`. White space may differ."""
-    passage, number = line, None
-    if not (places := _places(passage, text)) and (numbered := re.fullmatch(r"(.+) #(\d{1,6})", line)):
-        passage, number = numbered[1], int(numbered[2])
-        places = _places(passage, text)
+    """Return the offsets of a passage, ignoring differences in whitespace. `the #2` is the second `the`."""
+    number = None
+    places = _places(line, text)
+    if not places:
+        numbered = re.fullmatch(r"(.+) #(\d{1,6})", line)
+        if numbered:
+            number = int(numbered[2])
+            places = _places(numbered[1], text)
     if number is not None and 0 < number <= len(places):
         return places[number - 1]
     if not places or number is not None:
@@ -184,7 +213,7 @@ def _places(passage: str, text: str) -> list[tuple[int, int]]:
 
 
 def passages(spans: Iterable[Mapping[str, Any]], text: str, category: str) -> str:
-    """Marked places of a category as lines for a form without script; a passage that stands there more than once has its number."""
+    """Format the spans of a category, one per line, for a form without JavaScript. Repeated passages get a number."""
     lines = []
     for span in spans:
         if span["category"] == category and "left" in span:
@@ -198,15 +227,16 @@ def passages(spans: Iterable[Mapping[str, Any]], text: str, category: str) -> st
 
 
 def marked(span: Mapping[str, Any], text: str) -> str:
-    """What somebody marked: a part of the text, or left, top, width and height of a frame in percent."""
+    """Return the text of a span, or a bounding box's left, top, width and height as percentages."""
     if "left" in span:
         return " ".join(f"{100 * span[side]:.4g}%" for side in FRAME)
     return text[span["start"] : span["end"]]
 
 
 def _write(form: Form, shown: ShownItem) -> dict[str, Any]:
-    """{"text": the response that the annotator wrote, or what they made of the given one}."""
-    if not (text := _text(form, "text")):
+    """Parse `{"text": ...}`, the response that the annotator wrote or edited."""
+    text = _text(form, "text")
+    if not text:
         raise UserError("nothing is written yet", where="text")
     return {"text": text}
 
@@ -216,9 +246,9 @@ def _text(form: Form, name: str) -> str:
 
 
 _ANY = {"comments": False}
-"""The options of every kind. `comments`: annotators may say what should be better, and correct an answer that they compare."""
+"""Options of every kind. With `comments`, annotators may explain what should improve and correct a compared response."""
 _BESIDES = {"attributes": [], "scale": 5, "labels": [], **_ANY}
-"""The same of comparisons: with `attributes`, people also rate each answer, as in a task of the kind `rate`."""
+"""Options of comparisons. With `attributes`, annotators also rate each response, as in a `rate` task."""
 KINDS = {
     kind.name: kind
     for kind in (
@@ -234,18 +264,23 @@ KINDS = {
     )
 }
 OF_TEXT = ("steps", "edit")
-"""Kinds for answers that are text, and no pictures."""
-LARGEST_SCALE, MOST_NAMES, LONGEST_NAME = 10, 9, 40
-"""Limits of what a task asks: points, attributes or categories, and characters of each."""
+"""Kinds that only apply to text responses, not to images."""
+LARGEST_SCALE = 10
+"""Maximum number of points on a rating scale."""
+MOST_NAMES = 9
+"""Maximum number of attributes or categories of a task."""
+LONGEST_NAME = 40
+"""Maximum length of an attribute or category name, in characters."""
 
 
 def check_options(kind: str, options: Mapping[str, Any]) -> None:
-    """Raise UserError where a task of this kind has no such option, or cannot ask what it says."""
+    """Raise UserError if an option is unknown to this kind of task or has an invalid value."""
     known = kind_of(kind).options
-    if odd := options.keys() - known.keys():
+    unknown = options.keys() - known.keys()
+    if unknown:
         raise UserError(
-            t("a task of kind {kind} has no option {name!r}", kind, min(odd)),
-            where=min(odd),
+            t("a task of kind {kind} has no option {name!r}", kind, min(unknown)),
+            where=min(unknown),
             fix=t("It has {known}.", ", ".join(known)),
         )
     if not 2 <= options.get("scale", 2) <= LARGEST_SCALE:
@@ -272,12 +307,13 @@ def check_options(kind: str, options: Mapping[str, Any]) -> None:
 
 
 def names_in(text: str) -> list[str]:
-    """Names as people write them in one field: separated by commas or line breaks."""
-    return [name for part in re.split(r"[,，、;；\n]", text) if (name := " ".join(part.split()))]
+    """Split a form field into names, which are separated by commas, semicolons or line breaks."""
+    names = [" ".join(part.split()) for part in re.split(r"[,，、;；\n]", text)]
+    return [name for name in names if name]
 
 
 def kind_of(name: str) -> Kind:
-    """The kind of task with this name. Raises UserError where there is none."""
+    """Return the task kind with this name. Raises UserError if there is none."""
     if name not in KINDS:
         raise UserError(
             t("there is no kind of task called {name!r}", name),
@@ -288,12 +324,12 @@ def kind_of(name: str) -> Kind:
 
 
 def are_equal(kind: str, texts: Sequence[str]) -> bool:
-    """Whether a task of this kind would ask people to choose between equal responses."""
+    """Return whether a task of this kind would ask annotators to compare identical responses."""
     return kind in ("pair", "rank") and len({text.strip() for text in texts}) == 1
 
 
 def preferences(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[int, int, float]]:
-    """What a judgement says of each pair of responses: 1 where the first is better, 0 where the second is, 0.5 for a tie."""
+    """Yield `(i, j, outcome)` for each pair of responses: 1 if `i` is preferred, 0 if `j` is, 0.5 for a tie."""
     if kind == "pair":
         yield 0, 1, 0.5 if value["winner"] is None else float(value["winner"] == 0)
     elif kind == "rank":
@@ -303,42 +339,41 @@ def preferences(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[int, int,
 
 
 def measures(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[str, str, Hashable, float]]:
-    """What of a judgement can be compared with another annotator's: what it is about, the attribute, the part of the item, and a number."""
-    yield from (("preferences", "", (i, j), outcome) for i, j, outcome in preferences(kind, value))
-    yield from (
-        ("ratings", name, n, score)
-        for n, scores in enumerate(value.get("scores", ()))
-        for name, score in scores.items()
-    )
-    yield from (("steps", "", n, label) for n, label in enumerate(value.get("labels", ())) if label is not None)
+    """Yield the values that can be compared between annotators, as `(measure, attribute, part of the item, number)`."""
+    for i, j, outcome in preferences(kind, value):
+        yield "preferences", "", (i, j), outcome
+    for response, scores in enumerate(value.get("scores", ())):
+        for attribute, score in scores.items():
+            yield "ratings", attribute, response, score
+    for step, label in enumerate(value.get("labels", ())):
+        if label is not None:
+            yield "steps", "", step, label
     if kind == "spans":
         yield "marked errors", "", 0, float(sum(span.get("weight", 1) for span in value["spans"]))
 
 
 def steps_of(text: str) -> list[str]:
-    """The steps of a solution: its lines that hold anything."""
+    """Split a solution into its reasoning steps: the non-blank lines."""
     return [line for line in text.splitlines() if line.strip()]
 
 
 def _by_number(values: Sequence[Any], shown: ShownItem) -> list[Any]:
-    """Values by place on the screen as values by the responses' own numbers."""
+    """Reorder values from display order to response number."""
     return [value for _, value in sorted(zip(shown.order, values, strict=True), key=lambda pair: pair[0])]
 
 
 def _one_of(form: Form, name: str, choices: Sequence[str]) -> str:
     value = form.get(name, "")
-    if value not in choices:
-        raise UserError(
-            "nothing is chosen yet" if not value else t("{value!r} is none of {choices}", value, ", ".join(choices)),
-            where=name,
-        )
-    return value
+    if value in choices:
+        return value
+    if not value:
+        raise UserError("nothing is chosen yet", where=name)
+    raise UserError(t("{value!r} is none of {choices}", value, ", ".join(choices)), where=name)
 
 
 def _whole(text: str, name: str, low: int, high: int) -> int:
     if text.lstrip("-").isdigit() and text.isascii() and low <= int(text) <= high:
         return int(text)
-    raise UserError(
-        "a value is missing" if not text else t("{text!r} is not within {low} and {high}", text[:20], low, high),
-        where=name,
-    )
+    if not text:
+        raise UserError("a value is missing", where=name)
+    raise UserError(t("{text!r} is not within {low} and {high}", text[:20], low, high), where=name)

@@ -1,4 +1,4 @@
-"""What a team knows: the documents in the folder of its project. They stand before each question."""
+"""A project's documents (knowledge base) for retrieval (RAG): storage, backup, and adding passages to prompts."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from preftune.text import read_text
 
 FOLDER = "facts"
 LARGEST = 50 * 2**20
-"""Bytes of a document."""
+"""Maximum size of a document in bytes."""
 LONGEST = 500
-"""Characters of the sentence that is said where the facts have no answer."""
+"""Maximum length of the fallback reply, which is given when the documents contain no answer."""
 _NOT_IN_NAMES = re.compile(r'[\x00-\x1f\x7f/\\:*?"<>|]+')
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A document of a project: how many passages were read, or why there are none."""
+    """A project document, with its number of passages or the reason why it has none."""
 
     name: str
     passages: int
@@ -43,7 +43,7 @@ class Document:
 
 
 def project_folder(engine: Engine, runs: Path) -> Path:
-    """The folder of a project; for one in PostgreSQL a folder beside its runs, for a backup one beside its file."""
+    """Return a project's folder. For PostgreSQL it is next to the runs, and for a backup next to its file."""
     if engine.url.get_backend_name() == "sqlite":
         file = Path(str(engine.url.database))
         return file.parent if file.name == FILE else _beside(file)
@@ -55,8 +55,9 @@ def _beside(backup: Path) -> Path:
 
 
 def back_up(engine: Engine, file: Path) -> Path | None:
-    """Write the project to a new file, and its documents to a new folder beside it, which is returned if there are any."""
-    documents, copy = folder_of(project_folder(engine, Path())), _beside(file)
+    """Back up a project to a new file, and its documents to a new folder next to it. Return that folder, or None."""
+    documents = folder_of(project_folder(engine, Path()))
+    copy = _beside(file)
     if copy.exists():
         raise UserError("this folder exists", where=str(copy), fix="Choose another name, or remove the folder.")
     try:
@@ -68,57 +69,62 @@ def back_up(engine: Engine, file: Path) -> Path | None:
         raise UserError(error.what, where=error.where, fix=listed((error.fix, also), ". ")) from None
     if not documents.is_dir():
         return None
-    shutil.copytree(documents, folder_of(copy), ignore=shutil.ignore_patterns(".*"))  # a hidden one is being written
+    # Hidden files are uploads in progress.
+    shutil.copytree(documents, folder_of(copy), ignore=shutil.ignore_patterns(".*"))
     return copy
 
 
 def folder_of(project: Path) -> Path:
-    """Where the documents of a project are."""
+    """Return the folder that holds a project's documents."""
     return project / FOLDER
 
 
 def facts_of(project: Path) -> Facts | None:
-    """The facts of a project; None where it has no documents that can be read."""
+    """Return the retriever over a project's documents, or None if it has no readable documents."""
     if not folder_of(project).is_dir():
         return None
     try:
         facts = open_facts(folder_of(project))
-        facts.passages()  # what it had may be gone
+        facts.passages()  # the cached documents may have been deleted
     except UserError:
         return None
     return facts
 
 
 def told(item: Item, facts: Facts | None) -> Item:
-    """The item with what the facts say about its question. Texts without a question and pictures stay as they are."""
+    """Add retrieved passages to an item's prompt. Items without a prompt, and image items, are unchanged."""
     if facts is None or not item.prompt or any(is_picture(text) for text, _ in item.responses):
         return item
     return item._replace(prompt=tell(item.prompt, facts))
 
 
 def tell(prompt: Any, facts: Facts) -> Any:
-    """A stored prompt with what the facts say now, instead of what they said."""
+    """Return a stored prompt with freshly retrieved passages in place of any previous ones."""
     return shown(Example(facts.tell(as_turns(as_prompt(prompt))), ()))
 
 
 def documents(project: Path) -> list[Document]:
-    """The documents of a project, by name."""
-    facts, folder = facts_of(project), folder_of(project)
-    count = Counter(passage.source for passage in facts.passages()) if facts else Counter[str]()
-    found = list[Document]()
+    """List a project's documents by name."""
+    retriever = facts_of(project)
+    folder = folder_of(project)
+    passage_counts = Counter[str]()
+    if retriever:
+        passage_counts.update(passage.source for passage in retriever.passages())
+    listing = []
     for file in files_in(folder):
-        read = as_now(file, file.stat().st_mtime_ns, file.stat().st_size) if not count[file.name] else None
-        problem = (
-            UserError(read.what, fix=read.fix).message if isinstance(read, UserError) else ""
-        )  # its place is nobody's business
-        found.append(Document(str(file.relative_to(folder)), count[file.name], problem))
-    return found
+        problem = ""
+        if not passage_counts[file.name]:
+            result = as_now(file, file.stat().st_mtime_ns, file.stat().st_size)
+            if isinstance(result, UserError):
+                problem = UserError(result.what, fix=result.fix).message  # without the file's path on the server
+        listing.append(Document(str(file.relative_to(folder)), passage_counts[file.name], problem))
+    return listing
 
 
 def keep(project: Path, name: str, content: IO[bytes], instead: str = "") -> None:
-    """Store a document, in the place of the one with its name. It also takes the place of another one, `instead`.
+    """Store a document, replacing any document with the same name and the one named `instead`.
 
-    Raises UserError for one that is empty or too large, and for a name that is none.
+    Raises UserError if it is empty or too large, or has no usable name.
     """
     name = _NOT_IN_NAMES.sub(" ", name.replace("\\", "/").rpartition("/")[2]).strip(" .~")
     stem, ending = os.path.splitext(name)
@@ -127,7 +133,7 @@ def keep(project: Path, name: str, content: IO[bytes], instead: str = "") -> Non
         raise UserError("this file has no name", fix="Give it one, and upload it again.")
     folder = folder_of(project)
     folder.mkdir(parents=True, exist_ok=True)
-    new = folder / f".{secrets.token_hex(8)}"  # who reads the folder meanwhile sees the old one or the new one
+    new = folder / f".{secrets.token_hex(8)}"  # renamed atomically, so that readers never see a partial file
     try:
         with new.open("wb") as file:
             shutil.copyfileobj(content, file)
@@ -148,7 +154,7 @@ def keep(project: Path, name: str, content: IO[bytes], instead: str = "") -> Non
 
 
 def remove(project: Path, name: str) -> None:
-    """Delete the document of this name, if there is one."""
+    """Delete the document with this name, if it exists."""
     folder = folder_of(project)
     for file in files_in(folder):
         if str(file.relative_to(folder)) == name:
@@ -156,13 +162,13 @@ def remove(project: Path, name: str) -> None:
 
 
 def say_where_not_known(project: Path, sentence: str) -> None:
-    """Keep what is said where the facts have no answer; an empty sentence is that of Preftune."""
+    """Store the reply for questions that the documents do not answer. An empty one selects Preftune's default."""
     folder = folder_of(project)
     folder.mkdir(parents=True, exist_ok=True)
     (folder / NOT_KNOWN).write_text(" ".join(sentence.split())[:LONGEST], encoding="utf-8")
 
 
 def sentence_of(project: Path) -> str:
-    """The sentence that the team wrote for this; empty where it wrote none."""
+    """Return the project's custom fallback reply, or an empty string."""
     file = folder_of(project) / NOT_KNOWN
     return read_text(file).strip() if file.is_file() else ""

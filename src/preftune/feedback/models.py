@@ -1,4 +1,4 @@
-"""The models behind the responses: their names, and what judgements say of them."""
+"""Human evaluation of models: head-to-head win rates, Bradley-Terry ranking and mean ratings, from annotations."""
 
 from __future__ import annotations
 
@@ -27,199 +27,250 @@ from preftune.feedback.schema import judgements as stored
 from preftune.language import t
 
 EFFECT_RIDGE = 0.1
-"""Penalty on the effects of length and side: without it, a few judgements would be explained by effects without bounds."""
+"""Ridge penalty on the length and position effects. Without it, a few annotations could make them unbounded."""
 NAMED = "named models"
-"""The event after which responses say which models they are from."""
+"""The audit log event for assigning model names to a task's responses."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelDuel:
-    """Two models whose responses were compared with each other."""
+    """The head-to-head record of two models."""
 
     first: str
     second: str
     won: int
-    """Judgements in which the first one was better."""
+    """Number of annotations that preferred the first model."""
     tied: int
     lost: int
     rate: float
-    """Win rate of the first, ties half a win for each, with its 95% interval."""
+    """Win rate of the first model, with ties as half a win. `low` and `high` are its 95% interval."""
     low: float
     high: float
     verdict: Verdict
     holds_for_others: bool
-    """Whether other people would prefer the same model, as far as `FEWEST` or more can show it."""
+    """Whether the preference generalizes to other annotators, as far as that can be shown with enough of them."""
     better: float = 0.0
-    """How often the first is better, and how often it is worse."""
+    """The first model's share of wins; `worse` is its share of losses."""
     worse: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Mean:
-    """The mean of what people said about a model's responses, with its 95% interval, as if all had judged every model."""
+    """A model's mean label with its 95% interval, adjusted as if every annotator had labeled every model."""
 
     about: str
-    """Ratings, the share of steps that are right, or the marked errors of a response."""
+    """The measure: ratings, the share of correct steps, or the marked errors per response."""
     attribute: str
-    """Of ratings, else empty."""
+    """The rated attribute; empty for other measures."""
     model: str
-    """Empty where the responses do not say which model they are from."""
+    """Empty if the responses have no model name."""
     value: float
     low: float
     high: float
     judgements: int
     is_best: bool = False
-    """Whether it is better than every other model beyond chance."""
+    """Whether it is significantly better than every other model."""
 
 
 def duels(comparisons: Sequence[ModelComparison], order: Sequence[str]) -> list[ModelDuel]:
-    """Every pair of models that was compared, in this order of the models."""
-    place = {name: n for n, name in enumerate(order)}
+    """Return the head-to-head record of every compared pair of models, sorted by the model order `order`."""
+    position = {name: index for index, name in enumerate(order)}
     by_pair: dict[tuple[str, str], list[ModelComparison]] = defaultdict(list)
-    for one in comparisons:
-        first, second = sorted((one.first, one.second), key=place.__getitem__)
-        by_pair[first, second].append(
-            one if one.first == first else replace(one, outcome=1 - one.outcome, gap=-one.gap)
+    for comparison in comparisons:
+        first, second = sorted((comparison.first, comparison.second), key=position.__getitem__)
+        if comparison.first != first:
+            comparison = replace(comparison, outcome=1 - comparison.outcome, gap=-comparison.gap)
+        by_pair[first, second].append(comparison)
+    results = []
+    for first, second in sorted(by_pair, key=lambda pair: (position[pair[0]], position[pair[1]])):
+        group = by_pair[first, second]
+        outcomes = [comparison.outcome for comparison in group]
+        prompts = [comparison.prompt for comparison in group]
+        pair_verdict = verdict(outcomes, [comparison.gap for comparison in group], prompts, pairs=len(by_pair))
+        share_per_vote = 1 / len(group)
+        won = outcomes.count(1)
+        lost = outcomes.count(0)
+        duel = ModelDuel(
+            first,
+            second,
+            won=won,
+            tied=outcomes.count(0.5),
+            lost=lost,
+            rate=pair_verdict.share.value,
+            low=pair_verdict.share.low,
+            high=pair_verdict.share.high,
+            verdict=pair_verdict,
+            holds_for_others=holds_for_others(outcomes, [comparison.annotator for comparison in group], prompts),
+            better=won * share_per_vote,
+            worse=lost * share_per_vote,
         )
-    made = []
-    for (first, second), said in sorted(by_pair.items(), key=lambda row: (place[row[0][0]], place[row[0][1]])):
-        outcomes, prompts = [one.outcome for one in said], [one.prompt for one in said]
-        found, share = verdict(outcomes, [one.gap for one in said], prompts, pairs=len(by_pair)), 1 / len(said)
-        won, tied, lost = (outcomes.count(value) for value in (1, 0.5, 0))
-        others = holds_for_others(outcomes, [one.annotator for one in said], prompts)
-        rate = found.share.value, found.share.low, found.share.high
-        made.append(ModelDuel(first, second, won, tied, lost, *rate, found, others, won * share, lost * share))
-    return made
+        results.append(duel)
+    return results
 
 
 @dataclass(frozen=True)
 class Ranking:
-    """All models in their order, and at most one of them that stands out."""
+    """A leaderboard of models, with at most one that stands out."""
 
     ladder: Ladder | None = None
     duels: Sequence[ModelDuel] = ()
     best: str = ""
     """The model that people in general prefer."""
     favourite: str = ""
-    """The model that these annotators prefer. Whether others do cannot be told."""
+    """The model that these annotators prefer, if it is unknown whether others would."""
     favourite_for_length: str = ""
-    """The model that these annotators prefer, but perhaps only because its answers are longer."""
+    """The model that these annotators prefer, but perhaps only because its responses are longer."""
 
     def called(self, name: Callable[[str], str]) -> Self:
-        """The same ranking of the names that people read. Duels keep the stored ones, by which their votes are found."""
-        ratings = [replace(one, model=name(one.model)) for one in self.ladder.ratings] if self.ladder else []
-        first = name(self.best), name(self.favourite), name(self.favourite_for_length)
-        ladder = self.ladder and replace(self.ladder, ratings=ratings)
-        return replace(self, ladder=ladder, best=first[0], favourite=first[1], favourite_for_length=first[2])
+        """Return a copy with display names. Duels keep the stored names, which are needed to look up their votes."""
+        ladder = self.ladder
+        if ladder:
+            ladder = replace(ladder, ratings=[replace(rating, model=name(rating.model)) for rating in ladder.ratings])
+        return replace(
+            self,
+            ladder=ladder,
+            best=name(self.best),
+            favourite=name(self.favourite),
+            favourite_for_length=name(self.favourite_for_length),
+        )
 
     @property
     def names(self) -> str:
-        """All models, the best first."""
-        return t(", ").join(one.model for one in self.ladder.ratings) if self.ladder else ""
+        """The names of all models, best first."""
+        if not self.ladder:
+            return ""
+        return t(", ").join(rating.model for rating in self.ladder.ratings)
 
     @property
     def sentence(self) -> str:
-        """Whose answers people prefer."""
-        return best_model(self.ladder, self.favourite, self.favourite_for_length) if self.ladder else ""
+        """A sentence that says which model people prefer."""
+        if not self.ladder:
+            return ""
+        return best_model(self.ladder, self.favourite, self.favourite_for_length)
 
 
 def groups(comparisons: Sequence[ModelComparison]) -> list[list[ModelComparison]]:
-    """The comparisons of models that met each other, or the same others; the largest group first. Between groups nothing is known."""
-    met: dict[str, frozenset[str]] = {}
-    for one in comparisons:
-        together = met.get(one.first, frozenset((one.first,))) | met.get(one.second, frozenset((one.second,)))
-        met |= dict.fromkeys(together, together)
-    found: dict[frozenset[str], list[ModelComparison]] = defaultdict(list)
-    for one in comparisons:
-        found[met[one.first]].append(one)
-    return sorted(found.values(), key=len, reverse=True)
+    """Split comparisons into the connected components of the comparison graph, largest first.
+
+    Models in different components cannot be ranked against each other.
+    """
+    component_of: dict[str, frozenset[str]] = {}
+    for comparison in comparisons:
+        first = component_of.get(comparison.first, frozenset((comparison.first,)))
+        second = component_of.get(comparison.second, frozenset((comparison.second,)))
+        merged = first | second
+        component_of |= dict.fromkeys(merged, merged)
+    by_component: dict[frozenset[str], list[ModelComparison]] = defaultdict(list)
+    for comparison in comparisons:
+        by_component[component_of[comparison.first]].append(comparison)
+    return sorted(by_component.values(), key=len, reverse=True)
 
 
 def ranking(comparisons: Sequence[ModelComparison]) -> Ranking:
-    """The order of the models, by the verdicts on all pairs of them. Without comparisons there is none."""
+    """Rank models by the verdicts on all pairs of them. The ranking is empty if there are no comparisons."""
     if not comparisons:
         return Ranking()
-    rated = _rated(comparisons)
-    fought = duels(comparisons, [one.model for one in rated.ratings])
-    verdicts = {(one.first, one.second): one.verdict for one in fought}
-    ladder = ranked(rated, verdicts)
-    if first := _first(ladder):
-        of_all = all(one.holds_for_others for one in fought if first in (one.first, one.second))
-        return Ranking(ladder, fought, best=first) if of_all else Ranking(ladder, fought, favourite=first)
-    return Ranking(ladder, fought, favourite_for_length=_first(ranked(rated, verdicts, by_length=True)))
+    fitted = _rated(comparisons)
+    pairs = duels(comparisons, [rating.model for rating in fitted.ratings])
+    verdicts = {(duel.first, duel.second): duel.verdict for duel in pairs}
+    ladder = ranked(fitted, verdicts)
+    winner = _first(ladder)
+    if not winner:
+        return Ranking(ladder, pairs, favourite_for_length=_first(ranked(fitted, verdicts, by_length=True)))
+    if all(duel.holds_for_others for duel in pairs if winner in (duel.first, duel.second)):
+        return Ranking(ladder, pairs, best=winner)
+    return Ranking(ladder, pairs, favourite=winner)
 
 
 def _first(ladder: Ladder) -> str:
-    """The model that is better than all others; empty where there is none."""
-    return next((one.model for one in ladder.ratings if one.worst_rank == 1), "")
+    """Return the model that is better than all others, or an empty string."""
+    return next((rating.model for rating in ladder.ratings if rating.worst_rank == 1), "")
 
 
 def _rated(comparisons: Sequence[ModelComparison]) -> Ladder:
-    """Ratings, corrected for a preference for long answers where there is one: who writes less and wins needs no excuse."""
+    """Fit Bradley-Terry ratings, controlling for length only if longer responses are favored.
+
+    A model that wins with shorter responses is not penalized for it.
+    """
     corrected = bradley_terry(comparisons, effect_ridge=EFFECT_RIDGE)
     if next(effect.value for effect in corrected.effects if effect.name == "longer") > 0:
         return corrected
-    equally_long = [replace(one, effects={**one.effects, "longer": 0.0}) for one in comparisons]
+    equally_long = [replace(comparison, effects={**comparison.effects, "longer": 0.0}) for comparison in comparisons]
     return replace(corrected, ratings=bradley_terry(equally_long, effect_ridge=EFFECT_RIDGE).ratings)
 
 
 def means(judgements: Sequence[Judgement]) -> list[Mean]:
-    """The means of all that people said in numbers, by attribute, the best model first."""
-    said: dict[tuple[str, str], list[tuple[float, str, str, int]]] = defaultdict(list)
-    asked = questions(judgements)
-    for one in judgements:
-        for about, attribute, part, value in measures(one.kind, one.value):
-            if about != "preferences":
-                number = part if about == "ratings" and isinstance(part, int) else 0
-                value = float(value == 1) if about == "steps" else value
-                said[about, attribute].append((value, one.models[number] or "", one.annotator, one.item_id))
-    made = []
-    for (about, attribute), rows in said.items():
-        values, models, annotators, judged = zip(*rows, strict=True)
-        sign = -1 if about == "marked errors" else 1
-        estimates = mean_scores(values, models, annotators, [asked[item] for item in judged], sign)
-        count = Counter(model for model, _, _ in {row[1:] for row in rows})
-        best = sorted(estimates, key=lambda model: -sign * estimates[model].value)
-        made += [
-            Mean(about, attribute, model, *estimates[model][:3], count[model], estimates[model].is_best)
-            for model in best
-        ]
-    return made
+    """Compute each model's mean for every numeric measure and attribute, best model first."""
+    labels: dict[tuple[str, str], list[tuple[float, str, str, int]]] = defaultdict(list)
+    prompt_keys = questions(judgements)
+    for annotation in judgements:
+        for measure, attribute, part, value in measures(annotation.kind, annotation.value):
+            if measure == "preferences":
+                continue
+            response = part if measure == "ratings" and isinstance(part, int) else 0
+            if measure == "steps":
+                value = float(value == 1)
+            model = annotation.models[response] or ""
+            labels[measure, attribute].append((value, model, annotation.annotator, annotation.item_id))
+    results = []
+    for (measure, attribute), rows in labels.items():
+        values, models, annotators, item_ids = zip(*rows, strict=True)
+        sign = -1 if measure == "marked errors" else 1
+        estimates = mean_scores(values, models, annotators, [prompt_keys[item] for item in item_ids], sign)
+        distinct_annotations = {row[1:] for row in rows}
+        counts = Counter(model for model, _, _ in distinct_annotations)
+        for model in sorted(estimates, key=lambda model: -sign * estimates[model].value):
+            estimate = estimates[model]
+            results.append(Mean(measure, attribute, model, *estimate[:3], counts[model], estimate.is_best))
+    return results
 
 
 def questions(judgements: Sequence[Judgement]) -> dict[int, Hashable]:
-    """By item, the question that it asks: judgements of one question resemble each other, also where several items ask it, as for each
-    pair of three models. Where items have no prompt, or all have the same, each is a question of its own.
+    """Map each item to its prompt, the unit by which confidence intervals are clustered.
+
+    Annotations of one prompt are correlated, even across items (say, each pair of three models). Items without a
+    prompt, or all with the same one, each form a separate cluster.
     """
-    as_text = lambda prompt: prompt if isinstance(prompt, str) else json.dumps(prompt, sort_keys=True)
-    prompts = {number: as_text(item.prompt) for number, item in {one.item_id: one.item for one in judgements}.items()}
-    differ = len(set(prompts.values())) > 1
-    return {n: prompt if differ and prompt else n for n, prompt in prompts.items()}
+    items_by_id = {annotation.item_id: annotation.item for annotation in judgements}
+    prompts = {}
+    for item_id, item in items_by_id.items():
+        if isinstance(item.prompt, str):
+            prompts[item_id] = item.prompt
+        else:
+            prompts[item_id] = json.dumps(item.prompt, sort_keys=True)
+    if len(set(prompts.values())) <= 1:
+        return {item_id: item_id for item_id in prompts}
+    return {item_id: prompt or item_id for item_id, prompt in prompts.items()}
 
 
 def battles(judgements: Sequence[Judgement]) -> list[ModelComparison]:
-    """Comparisons of models: each judged pair of two responses whose models are known and differ.
+    """Extract a model comparison from each annotated pair of responses whose models are known and different.
 
-    `first on screen` is 1 where the first model's response stood before the other's, else -1; `longer` is the log-ratio of their lengths.
+    The covariate `first on screen` is 1 if the first model's response was displayed before the other, otherwise -1.
+    `longer` is the log-ratio of their lengths.
     """
-    made, asked = [], questions(judgements)
-    for one in judgements:
-        models, texts = one.models, one.texts
-        for i, j, outcome in preferences(one.kind, one.value):
-            first, second = models[i], models[j]
+    comparisons = []
+    prompt_keys = questions(judgements)
+    for vote in judgements:
+        models = vote.models
+        texts = vote.texts
+        for i, j, outcome in preferences(vote.kind, vote.value):
+            first = models[i]
+            second = models[j]
             if first is None or second is None or first == second:
                 continue
             effects = {"longer": math.log((len(texts[i]) + 1) / (len(texts[j]) + 1))}
-            if one.shown:
-                effects["first on screen"] = 1.0 if one.shown.index(i) < one.shown.index(j) else -1.0
+            if vote.shown:
+                effects["first on screen"] = 1.0 if vote.shown.index(i) < vote.shown.index(j) else -1.0
             gap = len(texts[i]) - len(texts[j])
-            made.append(ModelComparison(first, second, outcome, one.annotator, asked[one.item_id], effects, gap))
-    return made
+            prompt = prompt_keys[vote.item_id]
+            comparisons.append(ModelComparison(first, second, outcome, vote.annotator, prompt, effects, gap))
+    return comparisons
 
 
 @dataclass(frozen=True, slots=True)
 class Unnamed:
-    """A task without names of models, and how the responses of its first item begin."""
+    """A task without model names, and the beginnings of its first item's responses."""
 
     task: int
     name: str
@@ -227,7 +278,7 @@ class Unnamed:
 
 
 def unnamed(engine: Engine, task: int | None = None) -> list[Unnamed]:
-    """The tasks in which no response names its model; of one task if it is given."""
+    """Return the tasks in which no response has a model name. With `task`, check only that task."""
     query = (
         select(tasks.c.id, tasks.c.name, func.min(items.c.id).label("first"))
         .join(items)
@@ -239,17 +290,17 @@ def unnamed(engine: Engine, task: int | None = None) -> list[Unnamed]:
     )
     beginning = select(func.substr(responses.c.text, 1, 100)).order_by(responses.c.number)
     with engine.connect() as connection:
-        found = connection.execute(query).all()
+        rows = connection.execute(query).all()
         return [
             Unnamed(row.id, row.name, connection.scalars(beginning.where(responses.c.item == row.first)).all())
-            for row in found
+            for row in rows
         ]
 
 
 def set_models(engine: Engine, task: int, names: Sequence[str], by: int | None) -> None:
-    """Name the model of the first response of each item, of the second and so on. A response that has a name keeps it.
+    """Name the model of each item's first response, second response and so on. Existing names are kept.
 
-    Raises UserError where a name is missing.
+    Raises UserError if a name is missing.
     """
     names = [" ".join(name.split())[:200] for name in names]
     if not names or not all(names):
@@ -264,84 +315,92 @@ def set_models(engine: Engine, task: int, names: Sequence[str], by: int | None) 
 
 @dataclass(frozen=True)
 class Votes:
-    """The votes on one model's answers against another's, by question."""
+    """The votes on one model's responses against another's, by prompt."""
 
     task: TaskProgress
     by_question: dict[str, list[float]] = field(default_factory=dict)
-    """1 where the first model's answer is better, 0 where the other one is, 0.5 for a tie. `record` of the items names the question."""
+    """1 if the first model wins, 0 if it loses, 0.5 for a tie. Keyed by the `record` in the items' `meta`."""
     people: int = 0
     both_bad: Counter[str] = field(default_factory=Counter)
-    """How many called both answers bad, by question. These are ties too."""
+    """Number of "both bad" votes by prompt. They also count as ties."""
     agreement: float = float("nan")
-    """How often two people say the same of one question; NaN where no two judged the same."""
+    """Raw inter-annotator agreement; NaN if no prompt has two votes."""
     holds_for_others: bool = False
-    """Whether other people would prefer the same model, as far as `FEWEST` or more can show it."""
+    """Whether the preference generalizes to other annotators, as far as that can be shown with enough of them."""
     invented: Mapping[str, Set[str]] = field(default_factory=dict)
-    """By question with facts before it, the models in whose answer somebody marked something that is not there."""
+    """For each prompt with retrieved context, the models whose response was flagged as a hallucination."""
 
     @property
     def count(self) -> int:
-        """All votes."""
+        """The total number of votes."""
         return sum(map(len, self.by_question.values()))
 
 
 def votes(engine: Engine, task: str, first: str) -> Votes | None:
-    """The votes in the task of this name, for the model `first`; None where there is no such task."""
-    progress = next((one for one in task_progress(engine) if one.name == task), None)
+    """Load the votes of the task with this name, from the viewpoint of model `first`. Return None for no such task."""
+    progress = next((row for row in task_progress(engine) if row.name == task), None)
     if progress is None:
         return None
-    said, _ = counted(engine, task)
+    valid, _ = counted(engine, task)
     by_question: dict[str, list[float]] = defaultdict(list)
-    outcomes, people, questions, both_bad = list[float](), list[str](), list[str](), Counter[str]()
-    invented = dict[str, set[str]]()
-    for one in said:
-        if one.kind == "pair" and not one.is_verdict and first in one.models:
-            ((_, _, outcome),) = preferences(one.kind, one.value)
-            questions.append(str(one.item.meta.get("record", one.item_id)))
-            outcomes.append(outcome if one.models[0] == first else 1 - outcome)
-            by_question[questions[-1]].append(outcomes[-1])
-            people.append(one.annotator)
-            both_bad[questions[-1]] += bool(one.value.get("both_bad"))
-            if has_facts(one.item.prompt):
-                marked = (one.models[number] or "" for number in one.value.get("invented", ()))
-                invented.setdefault(questions[-1], set()).update(marked)
-    most = max(map(len, by_question.values()), default=0)
-    table = [[*row, *[np.nan] * (most - len(row))] for row in by_question.values()]
-    agreement = raw_agreement(table) if most > 1 else float("nan")
-    others = holds_for_others(outcomes, people, questions)
-    return Votes(progress, dict(by_question), len(set(people)), both_bad, agreement, others, invented)
+    outcomes: list[float] = []
+    annotators: list[str] = []
+    prompt_keys: list[str] = []
+    both_bad = Counter[str]()
+    hallucinating: dict[str, set[str]] = {}
+    for vote in valid:
+        if vote.kind != "pair" or vote.is_verdict or first not in vote.models:
+            continue
+        ((_, _, outcome),) = preferences(vote.kind, vote.value)
+        if vote.models[0] != first:
+            outcome = 1 - outcome
+        key = str(vote.item.meta.get("record", vote.item_id))
+        prompt_keys.append(key)
+        outcomes.append(outcome)
+        by_question[key].append(outcome)
+        annotators.append(vote.annotator)
+        both_bad[key] += bool(vote.value.get("both_bad"))
+        if has_facts(vote.item.prompt):
+            flagged = (vote.models[number] or "" for number in vote.value.get("invented", ()))
+            hallucinating.setdefault(key, set()).update(flagged)
+    max_votes = max(map(len, by_question.values()), default=0)
+    agreement = float("nan")
+    if max_votes > 1:
+        agreement = raw_agreement([row + [np.nan] * (max_votes - len(row)) for row in by_question.values()])
+    generalizes = holds_for_others(outcomes, annotators, prompt_keys)
+    return Votes(progress, dict(by_question), len(set(annotators)), both_bad, agreement, generalizes, hallucinating)
 
 
 def comments(engine: Engine) -> dict[str, list[str]]:
-    """What people said in words of answers to a question, by its `key_of`."""
-    said = select(items.c.prompt, stored.c.comment).select_from(SAID).where(COUNTS, stored.c.comment.is_not(None))
-    found = defaultdict[str, list[str]](list)
+    """Return the annotators' comments, keyed by the `stored_prompt_key` of their prompt."""
+    query = select(items.c.prompt, stored.c.comment).select_from(SAID).where(COUNTS, stored.c.comment.is_not(None))
+    by_prompt = defaultdict[str, list[str]](list)
     with engine.connect() as connection:
-        for prompt, comment in connection.execute(said.order_by(stored.c.id)):
-            found[key_of(prompt)].append(comment)
-    return found
+        for prompt, comment in connection.execute(query.order_by(stored.c.id)):
+            by_prompt[key_of(prompt)].append(comment)
+    return by_prompt
 
 
 def answers_in(engine: Engine, task: int) -> set[tuple[str, str]]:
-    """The answers in a task, each behind the `key_of` its question."""
-    there = (
+    """Return the responses in a task as `(stored_prompt_key, text)` pairs."""
+    query = (
         select(items.c.prompt, responses.c.text).join(responses).where(items.c.task == task, items.c.removed.is_(None))
     )
     with engine.connect() as connection:
-        return {(key_of(prompt), text) for prompt, text in connection.execute(there)}
+        return {(key_of(prompt), text) for prompt, text in connection.execute(query)}
 
 
 def has_facts(prompt: Any) -> bool:
-    """Whether facts stand before a question, as JSON."""
+    """Return whether a stored (JSON) prompt starts with retrieved passages."""
     return not isinstance(prompt, str) and bool(prompt) and FACTS in prompt[0]
 
 
 def key_of(prompt: Any) -> str:
-    """What a text and turns with `role` and `content` have in common if they ask the same."""
-    told = lambda turn: {FACTS: turn[FACTS]} if FACTS in turn else {}
-    turns = (
-        prompt
-        if isinstance(prompt, str)
-        else tuple(Message(turn["role"], turn["content"], told(turn)) for turn in prompt)
-    )
-    return prompt_key(Example(turns, ()))
+    """Return a key that is equal for stored prompts that ask the same, whether they are strings or lists of turns."""
+    if isinstance(prompt, str):
+        return prompt_key(Example(prompt, ()))
+    turns = []
+    for turn in prompt:
+        extra = {FACTS: turn[FACTS]} if FACTS in turn else {}
+        turns.append(Message(turn["role"], turn["content"], extra))
+    return prompt_key(Example(tuple(turns), ()))

@@ -1,4 +1,4 @@
-"""Tasks, and the items that are put into them."""
+"""Create annotation tasks and insert deduplicated items into them."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ def add_task(
     options: Mapping[str, Any] | None = None,
     guideline: str = "",
 ) -> int:
-    """Create a task, or return the one of this name as it is: `tasks.extend` changes it, and checks the options.
+    """Create a task, or return the existing one with this name unchanged (`tasks.extend_task` updates and validates).
 
-    Raises UserError where that one is of another kind.
+    Raises UserError if the existing task is of a different kind.
     """
     with exclusive(engine) as connection:
         task, _ = insert_task(connection, name, kind, overlap, options or {}, guideline)
@@ -39,8 +39,8 @@ def add_task(
 def insert_task(
     connection: Connection, name: str, kind: str, overlap: int, options: Mapping[str, Any], guideline: str
 ) -> tuple[int, bool]:
-    """`add_task` as a part of a larger transaction; also returns whether the task is new."""
-    deleted = update(tasks).where(tasks.c.name == name, tasks.c.removed.is_not(None))  # its name is free
+    """Run `add_task` within an existing transaction. Return the task's id and whether it is new."""
+    deleted = update(tasks).where(tasks.c.name == name, tasks.c.removed.is_not(None))  # its name can be reused
     connection.execute(deleted.values(name=tasks.c.name + f" ({time.strftime('%Y-%m-%d %H:%M:%S')})"))
     present = connection.execute(select(tasks).where(tasks.c.name == name)).first()
     if present is not None:
@@ -62,48 +62,56 @@ def insert_task(
 
 
 NO_ANSWER = "(no answer)"
-"""What is stored for an empty answer. Pages say it in the reader's language."""
+"""The text stored for an empty response. Pages translate it."""
 COMPARED = "Which answer is better? ("
-"""How the names of tasks begin in which people compare a model's answers with those of the model before. The run is in the brackets."""
+"""Name prefix of tasks that compare a trained model with its predecessor. The run's name follows in the brackets."""
 DRAWN = "Which picture is better? ("
-"""The same for pictures."""
-DELETED, TAKEN_BACK = "deleted an item", "took an item back"
-"""The lines of the audit log for single items."""
+"""The corresponding prefix for image models."""
+DELETED = "deleted an item"
+"""The audit log event for deleting a single item."""
+TAKEN_BACK = "took an item back"
+"""The audit log event for restoring a single item."""
 
 
 def deleted_alone(connection: Connection) -> set[int]:
-    """Items that somebody deleted one by one. They stay so when their file comes again; what was taken back as a whole does not."""
-    said = select(events.c.details, events.c.what).where(events.c.what.in_((DELETED, TAKEN_BACK))).order_by(events.c.id)
-    last = {row.details["item"]: row.what for row in connection.execute(said)}
-    return {item for item, what in last.items() if what == DELETED}
+    """Return the items that were deleted individually.
+
+    They stay deleted when their file is uploaded again, unlike items that were deleted as a whole batch.
+    """
+    query = (
+        select(events.c.details, events.c.what).where(events.c.what.in_((DELETED, TAKEN_BACK))).order_by(events.c.id)
+    )
+    last_events = {row.details["item"]: row.what for row in connection.execute(query)}
+    return {item for item, event in last_events.items() if event == DELETED}
 
 
 class Item(NamedTuple):
-    """An item to be added."""
+    """A prompt with the responses to annotate."""
 
     prompt: Any
-    """As JSON: a text, or a list of turns with `role` and `content`."""
+    """As JSON: a string, or a list of turns with `role` and `content`."""
     responses: Sequence[tuple[str, str | None]]
-    """Text, and the model that it is from."""
+    """The text and the model of each response."""
     meta: Mapping[str, Any] = {}
     gold: Mapping[str, Any] | None = None
-    """A researcher's own judgement, against which annotators are checked."""
+    """The researcher's reference annotation, against which annotators are checked."""
 
 
 def add_items(engine: Engine, task: int, new_items: Iterable[Item]) -> tuple[int, int]:
-    """Add items to a task. Returns how many are new, and how many were there already. Those that were taken back are new again.
+    """Add items to a task. Return how many are new and how many already existed. Items of a deleted batch count as new.
 
-    Raises UserError where an item has too few or too many responses for the task's kind; nothing is added then.
+    Raises UserError if an item has too few or too many responses for the task's kind; nothing is added in that case.
     """
     with engine.begin() as connection:
         return insert_items(connection, task, new_items)
 
 
 def insert_items(connection: Connection, task: int, new_items: Iterable[Item]) -> tuple[int, int]:
-    """`add_items` as a part of a larger transaction."""
+    """Run `add_items` within an existing transaction."""
     kind = KINDS[connection.scalars(select(tasks.c.kind).where(tasks.c.id == task)).one()]
     least, most = kind.responses
-    count, by_digest = 0, dict[str, Item]()
+    count = 0
+    by_digest: dict[str, Item] = {}
     for count, item in enumerate(new_items, start=1):
         if not least <= len(item.responses) <= most:
             wanted = f"{least}" if least == most else t("{least} to {most}", least, most)
@@ -111,51 +119,53 @@ def insert_items(connection: Connection, task: int, new_items: Iterable[Item]) -
             raise UserError(what, where=t("record {number}", count))
         by_digest.setdefault(digest(item), item)
     digests = list(by_digest)
-    new = sum(
-        _insert(connection, task, {key: by_digest[key] for key in digests[at : at + 500]})
-        for at in range(0, len(digests), 500)
-    )
+    new = 0
+    for start in range(0, len(digests), 500):
+        batch = {key: by_digest[key] for key in digests[start : start + 500]}
+        new += _insert(connection, task, batch)
     return new, count - new
 
 
 def _insert(connection: Connection, task: int, by_digest: Mapping[str, Item]) -> int:
-    """Add items by their digests, and return how many are new."""
+    """Insert items that are keyed by digest, and return how many are new or restored."""
     rows = [
         {"task": task, "digest": key, "prompt": item.prompt, "meta": dict(item.meta), "gold": item.gold, "done": 0}
         for key, item in by_digest.items()
     ]
     inserted = insert_new(connection, items).on_conflict_do_nothing().returning(items.c.digest, items.c.id)
     added = {row.digest: row.id for row in connection.execute(inserted, rows)}
-    texts = [
-        {"item": added[key], "number": number, "text": text, "model": model, "meta": {}}
-        for key, item in by_digest.items()
-        if key in added
-        for number, (text, model) in enumerate(item.responses)
-    ]
-    if texts:
-        connection.execute(insert(responses), texts)
-    there = and_(items.c.task == task, items.c.digest.in_(by_digest.keys() - added.keys()))
-    gone, stay = (
-        connection.execute(select(items.c.id, items.c.digest).where(there, items.c.removed.is_not(None))).all(),
-        set[int](),
-    )
-    if gone:
-        stay = deleted_alone(connection)
-    deleted = [row.digest for row in gone if row.id not in stay]
-    for key in deleted:
-        same = update(items).where(items.c.task == task, items.c.digest == key)
-        connection.execute(same.values(removed=None, meta=dict(by_digest[key].meta)))
-    return len(added) + len(deleted)
+    response_rows = []
+    for key, item in by_digest.items():
+        if key in added:
+            for number, (text, model) in enumerate(item.responses):
+                response_rows.append({"item": added[key], "number": number, "text": text, "model": model, "meta": {}})
+    if response_rows:
+        connection.execute(insert(responses), response_rows)
+    existed = and_(items.c.task == task, items.c.digest.in_(by_digest.keys() - added.keys()))
+    deleted = connection.execute(select(items.c.id, items.c.digest).where(existed, items.c.removed.is_not(None))).all()
+    if not deleted:
+        return len(added)
+    keep_deleted = deleted_alone(connection)
+    restored = [row.digest for row in deleted if row.id not in keep_deleted]
+    for key in restored:
+        statement = update(items).where(items.c.task == task, items.c.digest == key)
+        connection.execute(statement.values(removed=None, meta=dict(by_digest[key].meta)))
+    return len(added) + len(restored)
 
 
 def digest(item: Item) -> str:
-    """What makes an item the same as another: prompt and responses; also when or where they were said, as the same words recur.
+    """Return the deduplication hash of an item.
 
-    A prompt that is plain text is the same as one user turn, and facts before it are none of it.
+    It covers the prompt and the responses, and the chat time or corpus segment if there is one, because the same words
+    recur there. A plain-text prompt is equivalent to one user turn. Retrieved passages in the system turn are ignored.
     """
-    prompt: Any = [{"role": "user", "content": item.prompt}] if isinstance(item.prompt, str) else item.prompt
+    prompt: Any = item.prompt
+    if isinstance(prompt, str):
+        prompt = [{"role": "user", "content": prompt}]
     if prompt and FACTS in prompt[0]:
-        before = prompt[0][FACTS]["before"]
-        prompt = [*([{"role": "system", "content": before}] if before else []), *prompt[1:]]
+        system_prompt = prompt[0][FACTS]["before"]
+        prompt = list(prompt[1:])
+        if system_prompt:
+            prompt.insert(0, {"role": "system", "content": system_prompt})
     content = (prompt, item.responses, item.meta.get("written", item.meta.get("segment")))
     return hashlib.sha256(json.dumps(content, ensure_ascii=False, sort_keys=True).encode()).hexdigest()

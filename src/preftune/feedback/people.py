@@ -1,4 +1,4 @@
-"""Accounts of a project: invited by link, signed in by password, with sessions that can be ended."""
+"""User accounts and authentication: invitations, passwords, sessions, roles and API tokens."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 
 from argon2 import PasswordHasher
 from argon2.exceptions import VerificationError
-from sqlalchemy import Connection, Engine, Select, and_, delete, func, insert, literal, select, update
+from sqlalchemy import ColumnElement, Connection, Engine, Select, and_, delete, func, insert, literal, select, update
 
 from preftune.errors import UserError
 from preftune.feedback.database import exclusive, log
@@ -26,38 +26,40 @@ from preftune.feedback.schema import assignments, events, judgements, persons, s
 from preftune.language import t
 
 Role = Literal["admin", "adjudicator", "annotator", "viewer"]
-IDLE, LONGEST = 7 * 86400.0, 30 * 86400.0
-"""Seconds after which a session ends: without a request, and in any case."""
+IDLE = 7 * 86400.0
+"""Seconds without a request after which a session expires."""
+LONGEST = 30 * 86400.0
+"""Seconds after which a session expires in any case."""
 SHORTEST_PASSWORD = 10
 LONGEST_NAME = 80
 INVITED_DAYS = 14
-"""Days for which an invitation can be used."""
+"""Days for which an invitation is valid."""
 MOST_INVITATIONS = 200
-"""Invitations that are made at once."""
+"""Maximum number of invitations created at once."""
 ADMINISTERS = and_(persons.c.role == "admin", persons.c.password.is_not(None), ~persons.c.disabled)
 MOST_SESSIONS = 20
-"""Sessions that a browser keeps at once: in one project each."""
+"""Maximum number of sessions that a browser keeps, one per project."""
 LENGTH = len(secrets.token_urlsafe(32))
-"""Characters of a session's token."""
+"""Length of a session token in characters."""
 MINUTE = 60.0
-"""The last use is written down at most once in so many seconds."""
+"""An API token's last use is recorded at most once per this many seconds."""
 ROLES: tuple[Role, ...] = ("admin", "adjudicator", "annotator", "viewer")
 JUDGES: tuple[Role, ...] = ("adjudicator", "annotator")
 ENTERED = "judges by the link alone"
-"""The line of the audit log for who needed no password."""
+"""The audit log event for a person who signs in by invitation link, without a password."""
 
 _hasher = PasswordHasher()
 
 
 @cache
 def _nobody() -> str:
-    """What a password is checked against where there is no such person, so that the answer takes equally long."""
+    """Return a hash to verify against when the account does not exist, so that timing does not reveal that."""
     return _hasher.hash(secrets.token_hex(8))
 
 
 @dataclass(frozen=True, slots=True)
 class Person:
-    """Who is signed in."""
+    """A signed-in user."""
 
     id: int
     name: str
@@ -66,12 +68,12 @@ class Person:
 
 
 def invite(engine: Engine, name: str, role: Role, by: int | None = None) -> str:
-    """`invite_all` for one person: the token of the invitation."""
+    """Invite one person (see `invite_people`) and return the invitation token."""
     return invite_all(engine, [name], role, by)[0].token
 
 
 class Invitation(NamedTuple):
-    """Whom it is for, and the token of its link, which is stored as a hash only."""
+    """An invitee and the token of their link. Only the token's hash is stored."""
 
     name: str
     token: str
@@ -87,10 +89,10 @@ def invite_all(
     of_tasks: Sequence[int] = (),
     days: float = INVITED_DAYS,
 ) -> list[Invitation]:
-    """Create accounts, and an invitation for each that works once. `of_tasks` are the tasks that they do; all unless given.
+    """Create accounts, each with a single-use invitation. `of_tasks` limits them to these tasks (default: all).
 
-    Raises UserError for a blank or overlong name, and for one that somebody has: their account must not go to another person. Nobody is
-    invited then.
+    Raises UserError, and invites nobody, if a name is blank, too long or already in use: an existing account must not
+    be handed to another person.
     """
     names = [name.strip() for name in names]
     if not names or not all(0 < len(name) <= LONGEST_NAME for name in names):
@@ -98,7 +100,8 @@ def invite_all(
     if len(names) > MOST_INVITATIONS:
         raise UserError("these are more than 200 names", where="name", fix="Invite them in several steps.")
     with exclusive(engine) as connection:
-        if taken := [name for name in names if _is_taken(connection, name)]:
+        taken = [name for name in names if _is_taken(connection, name)]
+        if taken:
             fix = "Choose another, or make a new link for them in the list."
             raise UserError(t("somebody has this name already: {taken}", ", ".join(taken)), where="name", fix=fix)
         invitations = []
@@ -110,16 +113,17 @@ def invite_all(
 
 
 def create_account(connection: Connection, **values: Any) -> int:
-    """A new account; returns its id."""
+    """Create an account and return its id."""
     row = {"language": "en", "disabled": False, "created": time.time(), **values}
     return connection.execute(insert(persons).values(row).returning(persons.c.id)).scalar_one()
 
 
 def invite_again(engine: Engine, person: int, by: int | None = None, *, days: float = INVITED_DAYS) -> Invitation:
-    """A new invitation for somebody who has an account, also to choose a new password. The one before works no more.
+    """Create a new invitation for an existing account, which also serves as a password reset. It replaces the old one.
 
-    They stay signed in until they accept it; but who has no password is signed out, as others may have the old link.
-    Raises UserError where there is no such account, or it is withdrawn.
+    The person stays signed in until they accept it, unless they have no password: others may have the old link.
+
+    Raises UserError if the account does not exist or has been withdrawn.
     """
     with exclusive(engine) as connection:
         row = connection.execute(select(persons).where(persons.c.id == person, ~persons.c.disabled)).first()
@@ -131,7 +135,7 @@ def invite_again(engine: Engine, person: int, by: int | None = None, *, days: fl
 
 
 def invite_first(engine: Engine) -> str:
-    """The invitation of the first administrator. Nobody else's account becomes theirs, also where it is called `admin`."""
+    """Return the invitation token of the first administrator. Never reuses another role's account named `admin`."""
     with engine.connect() as connection:
         names = set(connection.scalars(select(persons.c.name)))
         waiting = connection.scalar(
@@ -139,9 +143,11 @@ def invite_first(engine: Engine) -> str:
         )
     if waiting is not None:
         return invite_again(engine, waiting).token
-    return invite(
-        engine, next(name for n in count(1) if (name := "admin" if n == 1 else f"admin {n}") not in names), "admin"
-    )
+    name = "admin"
+    suffixes = count(2)
+    while name in names:
+        name = f"admin {next(suffixes)}"
+    return invite(engine, name, "admin")
 
 
 def _is_taken(connection: Connection, name: str) -> bool:
@@ -157,10 +163,12 @@ def _invitation(connection: Connection, person: int, by: int | None, days: float
 
 
 def invitation(engine: Engine, token: str) -> Invitation | None:
-    """An invitation that can be used; None for any other token. Raises UserError where its time is over."""
+    """Return the invitation with this token, or None if there is none. Raises UserError if it has expired."""
     with engine.connect() as connection:
         row = _account_invited(connection, token)
-    return None if row is None else Invitation(row.name, token, row.role)
+    if row is None:
+        return None
+    return Invitation(row.name, token, row.role)
 
 
 def _account_invited(connection: Connection, token: str) -> Any:
@@ -174,21 +182,21 @@ def _account_invited(connection: Connection, token: str) -> Any:
 
 
 def accept(engine: Engine, token: str, name: str, password: str, language: str | None = None) -> str:
-    """Use an invitation: set the name and the password, end all sessions of before, and return the token of a new one."""
+    """Accept an invitation: set the name and password, end all existing sessions, and return a new session token."""
     _check_length(password)
-    new = (
-        _hasher.hash(password) if invitation(engine, token) is not None else None
-    )  # slow on purpose, so not while others wait
+    password_hash = None
+    if invitation(engine, token) is not None:
+        password_hash = _hasher.hash(password)  # deliberately slow, so it runs outside the lock
     with exclusive(engine) as connection:
         row = _account_invited(connection, token)
-        if row is None or new is None:
+        if row is None or password_hash is None:
             raise UserError("this invitation was used already", where="invitation", fix="Ask for a new one.")
         name = name.strip() or row.name
         if name != row.name and _is_taken(connection, name):
             raise UserError("somebody else has this name", where="name", fix="Choose another.")
-        values = {"name": name, "password": new, "invitation": None, "invited_until": None} | (
-            {"language": language} if language else {}
-        )
+        values = {"name": name, "password": password_hash, "invitation": None, "invited_until": None}
+        if language:
+            values["language"] = language
         connection.execute(update(persons).where(persons.c.id == row.id).values(values))
         connection.execute(delete(sessions).where(sessions.c.person == row.id))
         log(connection, row.id, "joined", {})
@@ -196,10 +204,11 @@ def accept(engine: Engine, token: str, name: str, password: str, language: str |
 
 
 def enter(engine: Engine, token: str, language: str) -> str:
-    """Use an invitation without a password, only to judge: the token of a new session.
+    """Sign in with an invitation link and no password, for annotating only. Return a new session token.
 
-    The invitation can be used again until its time is over, as it is all that the person has.
-    Raises UserError for who may do more than judge.
+    The invitation stays valid until it expires, because it is the person's only credential.
+
+    Raises UserError for roles that may do more than annotate.
     """
     with exclusive(engine) as connection:
         row = _account_invited(connection, token)
@@ -214,7 +223,7 @@ def enter(engine: Engine, token: str, language: str) -> str:
 
 
 def _entered() -> Select[int]:
-    """Who judges by the link alone, or did."""
+    """Build the query for people who have ever signed in by link alone."""
     return select(events.c.person).where(events.c.what == ENTERED)
 
 
@@ -224,31 +233,32 @@ def _check_length(password: str) -> None:
 
 
 def has_password(engine: Engine, person: int) -> bool:
-    """Whether somebody signs in with a password. Who came by an open link does not."""
+    """Return whether a person signs in with a password. People who came through a join link do not."""
     return _password_of(engine, person) is not None
 
 
 def change_password(
     engine: Engine, person: int, old: str, new: str, session: str, others: Iterable[Engine] = ()
 ) -> None:
-    """Choose a new password, also in the `others` that have the same account. Everywhere else than in this session the person is signed
-    out. Raises UserError where the old one is wrong.
+    """Change a password, also in the projects `others` that share the account, and end all sessions but this one.
+
+    Raises UserError if the old password is wrong.
     """
     _check_length(new)
-    known = _password_of(engine, person)
+    old_hash = _password_of(engine, person)
     try:
-        _hasher.verify(known or _nobody(), old)
+        _hasher.verify(old_hash or _nobody(), old)
     except VerificationError:
         raise UserError(
             "this is not your present password",
             where="password",
             fix="If you forgot it, ask an administrator for a new link.",
         ) from None
-    changed = _hasher.hash(new)
-    for one in (engine, *others):
-        with exclusive(one) as connection:
-            same = update(persons).where(persons.c.password == known).values(password=changed).returning(persons.c.id)
-            for account in connection.scalars(same).all():
+    new_hash = _hasher.hash(new)
+    for project in (engine, *others):
+        with exclusive(project) as connection:
+            statement = update(persons).where(persons.c.password == old_hash).values(password=new_hash)
+            for account in connection.scalars(statement.returning(persons.c.id)).all():
                 connection.execute(
                     delete(sessions).where(sessions.c.person == account, sessions.c.token.not_in(_hashes(session)))
                 )
@@ -256,15 +266,15 @@ def change_password(
 
 
 def _password_of(engine: Engine, person: int) -> str | None:
-    """As it is stored. No two accounts have the same one, as it has random parts, but those that `open_as` made of each other."""
+    """Return a person's password hash. Hashes are salted, so only accounts copied by `open_linked_session` share one."""
     with engine.connect() as connection:
         return connection.scalar(select(persons.c.password).where(persons.c.id == person))
 
 
 def open_as(engine: Engine, other: Engine, person: int, *, begin: bool = False) -> str | None:
-    """The token of a new session for who has this account in an `other` project; None where it is not here.
+    """Open a session for the holder of an account in the project `other`. Return None if they have no account here.
 
-    With `begin` it becomes that of the administrator, if the project has none.
+    With `begin`, the account is copied as this project's administrator if there is none yet.
     """
     with other.connect() as connection:
         row = connection.execute(
@@ -273,59 +283,72 @@ def open_as(engine: Engine, other: Engine, person: int, *, begin: bool = False) 
     if row.password is None:
         return None
     with exclusive(engine) as connection:
-        same = connection.scalar(select(persons.c.id).where(persons.c.password == row.password, ~persons.c.disabled))
-        nobody = connection.scalar(select(persons.c.id).where(ADMINISTERS)) is None and not _is_taken(
-            connection, row.name
-        )
-        if same is None and begin and nobody:
-            same = create_account(connection, role="admin", **row._mapping)
-            log(connection, same, "joined", {})
-        return None if same is None else open_session(connection, same)
+        account = connection.scalar(select(persons.c.id).where(persons.c.password == row.password, ~persons.c.disabled))
+        has_admin = connection.scalar(select(persons.c.id).where(ADMINISTERS)) is not None
+        can_become_admin = not has_admin and not _is_taken(connection, row.name)
+        if account is None and begin and can_become_admin:
+            account = create_account(connection, role="admin", **row._mapping)
+            log(connection, account, "joined", {})
+        if account is None:
+            return None
+        return open_session(connection, account)
 
 
 def sign_in(engine: Engine, name: str, password: str) -> str | None:
-    """The token of a new session, or None where name or password is wrong. Phones write `Kim` for `kim`."""
+    """Return a new session token, or None if the name or password is wrong.
+
+    The name's case is ignored if that is unambiguous, because phones capitalize `kim` to `Kim`.
+    """
     with engine.connect() as connection:
-        alike = select(persons).where(
+        query = select(persons).where(
             func.lower(persons.c.name) == func.lower(literal(name.strip(), persons.c.name.type)), ~persons.c.disabled
         )
-        rows = connection.execute(alike).all()
-    found = next((row for row in rows if row.name == name.strip()), rows[0] if len(rows) == 1 else None)
+        rows = connection.execute(query).all()
+    account = next((row for row in rows if row.name == name.strip()), None)
+    if account is None and len(rows) == 1:
+        account = rows[0]
+    password_hash = None if account is None else account.password
     try:
-        _hasher.verify(found.password if found is not None and found.password else _nobody(), password)
+        _hasher.verify(password_hash or _nobody(), password)
     except VerificationError:
-        found = None
+        account = None
     with engine.begin() as connection:
-        if found is None or not found.password:
+        if account is None or not account.password:
             log(connection, None, "sign-in refused", {"name": name[:80]})
             return None
-        log(connection, found.id, "signed in", {})
-        return open_session(connection, found.id)
+        log(connection, account.id, "signed in", {})
+        return open_session(connection, account.id)
 
 
-def _hashes(token: str) -> list[str]:
-    """A browser has one cookie for all projects of a machine, at whatever port: it holds a token for each, with dots between them."""
-    return [hashed(one) for one in token.split(".")[:MOST_SESSIONS]]
+def _hashes(cookie: str) -> list[str]:
+    """Hash the tokens in a session cookie.
+
+    A browser shares one cookie between all projects on a host, whatever the port, so it holds dot-separated tokens.
+    """
+    return [hashed(token) for token in cookie.split(".")[:MOST_SESSIONS]]
 
 
 def with_session(engine: Engine, before: str, new: str = "") -> str:
-    """The browser's tokens with a `new` one in the place of that of this project; without a new one it is signed out here."""
+    """Return the cookie `before` with this project's token replaced by `new`, or removed if `new` is empty."""
     with engine.connect() as connection:
-        ended = set(connection.scalars(select(sessions.c.token).where(sessions.c.token.in_(_hashes(before)))))
-    others = [one for one in before.split(".") if len(one) == LENGTH and hashed(one) not in ended]
-    return ".".join([*([new] if new else []), *others][:MOST_SESSIONS])
+        replaced = set(connection.scalars(select(sessions.c.token).where(sessions.c.token.in_(_hashes(before)))))
+    kept = [token for token in before.split(".") if len(token) == LENGTH and hashed(token) not in replaced]
+    if new:
+        kept.insert(0, new)
+    return ".".join(kept[:MOST_SESSIONS])
 
 
 def signed_in(engine: Engine, token: str, now: float | None = None) -> Person | None:
-    """Whose session this is; None where it has ended or the account is disabled."""
-    now = time.time() if now is None else now
+    """Return the user of a session, or None if it has expired or the account is disabled."""
+    if now is None:
+        now = time.time()
     with engine.connect() as connection:
         query = select(persons, sessions.c.seen).join(sessions, sessions.c.person == persons.c.id)
         alive = (sessions.c.seen > now - IDLE, sessions.c.created > now - LONGEST, ~persons.c.disabled)
         row = connection.execute(query.where(sessions.c.token.in_(_hashes(token)), *alive)).first()
     if row is None:
         return None
-    if row.seen < now - 3600:  # one write an hour, not one a page
+    if row.seen < now - 3600:  # write once per hour, not once per request
         with engine.begin() as connection:
             connection.execute(update(sessions).where(sessions.c.token.in_(_hashes(token))).values(seen=now))
     return Person(row.id, row.name, row.role, row.language)
@@ -338,14 +361,14 @@ def sign_out(engine: Engine, token: str) -> None:
 
 
 def judgements_by(engine: Engine, *people: int) -> set[int]:
-    """Ids of all judgements that these people ever made."""
+    """Return the ids of all annotations that these people have ever made."""
     with engine.connect() as connection:
         query = select(judgements.c.id).join(assignments, assignments.c.id == judgements.c.assignment)
         return set(connection.scalars(query.where(assignments.c.person.in_(people))))
 
 
 def set_disabled(engine: Engine, person: int, disabled: bool, by: int | None) -> None:
-    """Withdraw an annotator, whose judgements then count no more, or take them back in. Their sessions end.
+    """Withdraw an annotator, so that their annotations no longer count, or reinstate them. This ends their sessions.
 
     Raises UserError for the only administrator.
     """
@@ -365,7 +388,7 @@ def _is_only_admin(connection: Connection, person: int) -> bool:
 
 
 def set_role(engine: Engine, person: int, role: Role, by: int | None) -> None:
-    """Change what somebody may do. Raises UserError for the only administrator."""
+    """Change a person's role. Raises UserError if that would demote the only administrator."""
     with exclusive(engine) as connection:
         if role != "admin" and _is_only_admin(connection, person):
             raise UserError(
@@ -373,9 +396,8 @@ def set_role(engine: Engine, person: int, role: Role, by: int | None) -> None:
             )
         changed = update(persons).where(persons.c.id == person, persons.c.role != role).values(role=role)
         if connection.execute(changed).rowcount:
-            if role not in JUDGES and person in set(
-                connection.scalars(_entered())
-            ):  # others in the network may have read the link
+            if role not in JUDGES and person in set(connection.scalars(_entered())):
+                # Others on the network may have seen the link, so it must not grant the new rights.
                 connection.execute(
                     update(persons).where(persons.c.id == person).values(invitation=None, invited_until=None)
                 )
@@ -384,27 +406,28 @@ def set_role(engine: Engine, person: int, role: Role, by: int | None) -> None:
 
 
 def set_language(engine: Engine, person: int, language: str) -> None:
-    """Remember in which language somebody reads the pages."""
+    """Store a person's interface language."""
     with engine.begin() as connection:
         connection.execute(update(persons).where(persons.c.id == person).values(language=language))
 
 
 def open_session(connection: Connection, person: int) -> str:
-    """Sign somebody in: the token of a new session."""
-    token, now = secrets.token_urlsafe(32), time.time()
+    """Create a session for a person and return its token."""
+    token = secrets.token_urlsafe(32)
+    now = time.time()
     connection.execute(delete(sessions).where((sessions.c.created < now - LONGEST) | (sessions.c.seen < now - IDLE)))
     connection.execute(insert(sessions).values(token=hashed(token), person=person, created=now, seen=now))
     return token
 
 
 def hashed(token: str) -> str:
-    """How the tokens of links, sessions and programs are stored."""
+    """Return the hash under which a link, session or API token is stored."""
     return hashlib.sha256(token.encode()).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A token as the administrator sees it: what it is for, who made it, and when it was made, last used and revoked."""
+    """An API token as the administrator sees it: purpose, owner, and times of creation, last use and revocation."""
 
     id: int
     name: str
@@ -415,7 +438,7 @@ class Token:
 
 
 def create_token(engine: Engine, name: str, person: int) -> str:
-    """Make a token for a program and return it. Only its hash is stored."""
+    """Create an API token and return it. Only its hash is stored."""
     name = name.strip()
     if not 0 < len(name) <= LONGEST_NAME:
         raise UserError("a name has 1 to 80 characters", where="name")
@@ -427,7 +450,7 @@ def create_token(engine: Engine, name: str, person: int) -> str:
 
 
 def user_of_token(engine: Engine, token: str) -> Person | None:
-    """As whom a program asks; None where the token was revoked, or its maker is no administrator any more."""
+    """Return the owner of an API token, or None if it was revoked or they are no longer an administrator."""
     now = time.time()
     query = select(persons, tokens.c.id.label("token"), tokens.c.used).join(tokens, tokens.c.person == persons.c.id)
     valid = (
@@ -447,7 +470,7 @@ def user_of_token(engine: Engine, token: str) -> Person | None:
 
 
 def revoke_token(engine: Engine, token: int, by: int | None) -> None:
-    """End a token, by its number."""
+    """Revoke the API token with this id."""
     with exclusive(engine) as connection:
         ended = update(tokens).where(tokens.c.id == token, tokens.c.revoked.is_(None)).values(revoked=time.time())
         name = connection.scalar(ended.returning(tokens.c.name))
@@ -456,7 +479,7 @@ def revoke_token(engine: Engine, token: int, by: int | None) -> None:
 
 
 def all_tokens(engine: Engine) -> list[Token]:
-    """Every token, the newest first."""
+    """Return all API tokens, newest first."""
     query = (
         select(tokens, persons.c.name.label("maker"))
         .join(persons, persons.c.id == tokens.c.person)
@@ -469,7 +492,7 @@ def all_tokens(engine: Engine) -> list[Token]:
 
 
 def first_admin(engine: Engine) -> int | None:
-    """Who administers the project: in their name a command makes tokens. None where nobody does yet."""
+    """Return the id of the first administrator, who owns the tokens created on the command line, or None."""
     with engine.connect() as connection:
         return connection.scalar(select(persons.c.id).where(ADMINISTERS).order_by(persons.c.id).limit(1))
 
@@ -486,42 +509,46 @@ class Member:
     done: int
     skipped: int
     seconds: float | None
-    """Median time of a judgement."""
+    """Median duration of an annotation."""
     invited_until: float | None
-    """When the invitation ends that waits for them."""
+    """When their pending invitation expires."""
     link: int | None
-    """The open link by which they joined."""
+    """The join link that they used."""
     entered: bool = False
-    """Whether they judge by their invitation alone, without a password."""
+    """Whether they sign in with their invitation link alone, without a password."""
 
 
 def team(engine: Engine) -> tuple[int, int]:
-    """How many people judge for the project, besides its administrators: those who joined, and those whose invitation waits."""
-    who = (~persons.c.disabled, persons.c.role.in_(JUDGES))
+    """Count the annotators and adjudicators: those who have joined, and those with a pending invitation."""
+    is_annotator = (~persons.c.disabled, persons.c.role.in_(JUDGES))
     has_joined = persons.c.password.is_not(None) | persons.c.id.in_(_entered())
-    joined, waiting = (
-        func.count().filter(has_joined),
-        func.count().filter(~has_joined, persons.c.invitation.is_not(None)),
-    )
+    joined = func.count().filter(has_joined)
+    pending = func.count().filter(~has_joined, persons.c.invitation.is_not(None))
     with engine.connect() as connection:
-        found = connection.execute(select(joined, waiting).where(*who)).one()
-    return found[0], found[1]
+        row = connection.execute(select(joined, pending).where(*is_annotator)).one()
+    return row[0], row[1]
+
+
+def _count_assignments(*states: str) -> ColumnElement[int]:
+    return func.count(assignments.c.id).filter(assignments.c.state.in_(states))
 
 
 def members(engine: Engine) -> list[Member]:
-    """Every account."""
-    count = lambda *states: func.count(assignments.c.id).filter(assignments.c.state.in_(states))
+    """Return all accounts with their annotation statistics."""
+    done = _count_assignments(*JUDGED, "withdrawn").label("done")
+    skipped = _count_assignments("skipped").label("skipped")
     query = (
-        select(persons, count(*JUDGED, "withdrawn").label("done"), count("skipped").label("skipped"))
+        select(persons, done, skipped)
         .outerjoin(assignments, assignments.c.person == persons.c.id)
         .group_by(persons.c.id)
         .order_by(persons.c.id)
     )
     with engine.connect() as connection:
-        seconds, entered = defaultdict(list), set(connection.scalars(_entered()))
+        seconds = defaultdict(list)
+        entered = set(connection.scalars(_entered()))
         timed = select(assignments.c.person, judgements.c.seconds).select_from(SAID)
-        for person, taken in connection.execute(timed.where(IS_NEWEST, judgements.c.seconds.is_not(None))):
-            seconds[person].append(taken)
+        for person, duration in connection.execute(timed.where(IS_NEWEST, judgements.c.seconds.is_not(None))):
+            seconds[person].append(duration)
         return [
             Member(
                 row.id,

@@ -1,7 +1,8 @@
-"""Who does which task: those that an administrator gave them, and whose test items they pass.
+"""Task access and annotator screening: which tasks a person was given, and whether they pass the gold items.
 
-Test items are those that a researcher has judged: every annotator begins with some, and meets more of them now and then without noticing.
-Screening by agreement with a researcher is InstructGPT's (2203.02155, B.1), which kept annotators who agreed on about 75%.
+Gold (test) items are items that a researcher has annotated. Every annotator starts with a quiz of them, and later gets
+one now and then without knowing. Screening by agreement with a researcher follows InstructGPT (2203.02155, B.1), which
+kept annotators who agreed on about 75%.
 """
 
 from __future__ import annotations
@@ -23,17 +24,19 @@ from preftune.feedback.kinds import preferences
 from preftune.feedback.schema import GOLD, admitted, assignments, items, judgements, person_tasks, persons, tasks
 
 QUIZ = 10
-"""Gold items before the first real one, if the task has so many."""
+"""Number of gold items before the first regular one, if the task has that many."""
 PASS = 0.75
-"""Agreement with the researcher that an annotator needs to go on."""
-DOUBT, LAST_DOUBT = 0.1, 0.25
-"""Somebody is stopped where one with just this agreement does so badly less often: while there are more gold items, and after the last."""
+"""The agreement with the researcher that an annotator needs in order to continue."""
+DOUBT = 0.1
+"""Significance level of the one-sided binomial test that stops an annotator, while there are more gold items."""
+LAST_DOUBT = 0.25
+"""The significance level after the last gold item."""
 EVERY = 20
-"""One of so many later items is a gold one."""
+"""After the quiz, one in this many items is a gold item."""
 
 
 def tasks_by_person(engine: Engine) -> dict[int, set[int]]:
-    """The tasks of those who do only some, by id. Everybody else does all."""
+    """Return the task ids of each person who is limited to some tasks. Everyone else works on all tasks."""
     chosen = defaultdict(set)
     with engine.connect() as connection:
         for person, task in connection.execute(select(person_tasks.c.person, person_tasks.c.task)):
@@ -42,14 +45,14 @@ def tasks_by_person(engine: Engine) -> dict[int, set[int]]:
 
 
 def tasks_of(connection: Connection, person: int) -> Sequence[Row[Any]]:
-    """The tasks that somebody does: all, or those that an administrator gave them."""
+    """Return the tasks that a person works on: those that an administrator gave them, or else all."""
     given = select(person_tasks.c.task).where(person_tasks.c.person == person)
     theirs = or_(~given.exists(), tasks.c.id.in_(given))
     return connection.execute(select(tasks).where(tasks.c.removed.is_(None), theirs).order_by(tasks.c.id)).all()
 
 
 def task_names(engine: Engine) -> dict[int, str]:
-    """The tasks that people can be given, by id."""
+    """Return the names of the tasks that can be given to people, by id."""
     with engine.connect() as connection:
         rows = connection.execute(
             select(tasks.c.id, tasks.c.name).where(tasks.c.removed.is_(None)).order_by(tasks.c.id)
@@ -58,7 +61,7 @@ def task_names(engine: Engine) -> dict[int, str]:
 
 
 def set_tasks(engine: Engine, person: int, of_tasks: Sequence[int], by: int | None) -> None:
-    """Choose which tasks somebody does: none of them named is all."""
+    """Set the tasks that a person works on. An empty list means all tasks."""
     with exclusive(engine) as connection:
         before = set(connection.scalars(select(person_tasks.c.task).where(person_tasks.c.person == person)))
         if before == set(of_tasks):
@@ -69,103 +72,120 @@ def set_tasks(engine: Engine, person: int, of_tasks: Sequence[int], by: int | No
 
 
 def choose_tasks(connection: Connection, person: int, of_tasks: Sequence[int]) -> None:
-    """`set_tasks` as a part of a larger transaction. Raises UserError for a task that is not there."""
+    """Replace a person's tasks within an existing transaction. Raises UserError if a task does not exist."""
     connection.execute(delete(person_tasks).where(person_tasks.c.person == person))
-    there = connection.scalars(select(tasks.c.id).where(tasks.c.id.in_(of_tasks))).all()
-    if len(there) < len(set(of_tasks)):
+    existing = connection.scalars(select(tasks.c.id).where(tasks.c.id.in_(of_tasks))).all()
+    if len(existing) < len(set(of_tasks)):
         raise UserError("there is no such task", where="tasks", fix="Reload the page.")
-    if there:
-        connection.execute(insert(person_tasks), [{"person": person, "task": task} for task in there])
+    if existing:
+        connection.execute(insert(person_tasks), [{"person": person, "task": task} for task in existing])
 
 
 def agreement(kind: str, gold: Mapping[str, Any], value: Mapping[str, Any]) -> float | None:
-    """Share of the researcher's ordered pairs that an answer orders the same way (a tie counts 0.5); None without such a pair."""
-    said = {(i, j): outcome for i, j, outcome in preferences(kind, value)}
-    strict = [(said[i, j], outcome) for i, j, outcome in preferences(kind, gold) if outcome != 0.5]
-    return float(np.mean([1 - abs(mine - theirs) for mine, theirs in strict])) if strict else None
+    """Return the fraction of the gold label's strict preferences that an annotation shares (a tie counts 0.5).
+
+    Return None if the gold label has no strict preference.
+    """
+    outcomes = {(i, j): outcome for i, j, outcome in preferences(kind, value)}
+    matches = [1 - abs(outcomes[i, j] - expected) for i, j, expected in preferences(kind, gold) if expected != 0.5]
+    if not matches:
+        return None
+    return float(np.mean(matches))
 
 
 def standings(connection: Connection, person: int | None = None) -> dict[tuple[int, int], list[float]]:
-    """By annotator and task: the agreement with the researcher on each gold item that was judged, oldest first."""
+    """Return the agreement on each annotated gold item, oldest first, keyed by annotator and task."""
     query = select(assignments.c.person, items.c.task, tasks.c.kind, items.c.gold, judgements.c.value).select_from(SAID)
     query = query.where(GOLD, PRESENT, IS_NEWEST, ~persons.c.disabled).order_by(judgements.c.id)
+    if person is not None:
+        query = query.where(assignments.c.person == person)
     shares = defaultdict(list)
-    for row in connection.execute(query if person is None else query.where(assignments.c.person == person)):
-        if (share := agreement(row.kind, row.gold, row.value)) is not None:
+    for row in connection.execute(query):
+        share = agreement(row.kind, row.gold, row.value)
+        if share is not None:
             shares[row.person, row.task].append(share)
     return dict(shares)
 
 
 class TestedTasks(NamedTuple):
-    """Tasks by what an annotator still has to show in them."""
+    """An annotator's screening status, as sets of task ids."""
 
     tested: set[int]
-    """They have not judged enough gold items yet to know whether they pass."""
+    """They have not yet annotated enough gold items to decide whether they pass."""
     due: set[int]
-    """Their next item is a gold one."""
+    """Their next item is a gold item."""
     closed: set[int]
-    """They did not pass."""
+    """They failed."""
 
 
 def tested(connection: Connection, person: int) -> TestedTasks:
-    """Where an annotator stands with the gold items of each task."""
+    """Return an annotator's screening status for the tasks that have gold items."""
+    status = TestedTasks(set(), set(), set())
     sizes = quiz_sizes(connection)
     if not sizes:
-        return TestedTasks(set(), set(), set())
-    mine = standings(connection, person)
-    judged = select(func.count()).where(assignments.c.person == person, assignments.c.state.in_(JUDGED))
-    again = (connection.scalar(judged) or 0) % EVERY == EVERY - 1
-    passed = set(connection.scalars(select(admitted.c.task).where(admitted.c.person == person)))
-    shares = {task: mine.get((person, task), []) for task in sizes}
-    begins = {
-        task
-        for task, size in sizes.items()
-        if is_open(shares[task], size) and (task not in passed or len(shares[task]) < QUIZ)
-    }
-    wanted = {task for task, size in sizes.items() if again and len(shares[task]) < size}
-    closed = {task for task, size in sizes.items() if task not in passed and fails(shares[task], size)}
-    return TestedTasks(begins, begins | wanted, closed)
+        return status
+    agreements = standings(connection, person)
+    annotated = select(func.count()).where(assignments.c.person == person, assignments.c.state.in_(JUDGED))
+    is_spot_check_due = (connection.scalar(annotated) or 0) % EVERY == EVERY - 1
+    admitted_tasks = set(connection.scalars(select(admitted.c.task).where(admitted.c.person == person)))
+    for task, size in sizes.items():
+        shares = agreements.get((person, task), [])
+        is_admitted = task in admitted_tasks
+        if is_open(shares, size) and (not is_admitted or len(shares) < QUIZ):
+            status.tested.add(task)
+            status.due.add(task)
+        if is_spot_check_due and len(shares) < size:
+            status.due.add(task)
+        if not is_admitted and fails(shares, size):
+            status.closed.add(task)
+    return status
 
 
 def quiz_sizes(connection: Connection) -> dict[int, int]:
-    """The number of gold items that test annotators, in each task that has some. One that the researcher calls a tie tests nobody."""
+    """Count the gold items of each task that has any. Items whose gold label is a tie test nothing and are excluded."""
     rows = connection.execute(
         select(items.c.task, tasks.c.kind, items.c.gold).join(tasks).where(GOLD, items.c.removed.is_(None))
     )
-    return Counter(row.task for row in rows if any(outcome != 0.5 for *_, outcome in preferences(row.kind, row.gold)))
+    sizes = Counter[int]()
+    for row in rows:
+        if any(outcome != 0.5 for *_, outcome in preferences(row.kind, row.gold)):
+            sizes[row.task] += 1
+    return sizes
 
 
 def fails(shares: Sequence[float], size: int) -> bool:
-    """Whether somebody has judged enough of a task's gold items, `size` in all, and probably differs from the researcher too often."""
-    count, agreed = len(shares), math.ceil(round(sum(shares), 6))
+    """Return whether an annotator has seen enough of a task's `size` gold items and agrees significantly too rarely."""
+    count = len(shares)
+    agreed = math.ceil(round(sum(shares), 6))
     if count < min(QUIZ, size):
         return False
-    from scipy.special import bdtr  # the binomial distribution; slow to import, and the app starts without it
+    from scipy.special import bdtr  # the binomial CDF; slow to import, and the app starts without it
 
-    return bool(bdtr(agreed, count, PASS) < (DOUBT if count < size else LAST_DOUBT))
+    significance = DOUBT if count < size else LAST_DOUBT
+    return bool(bdtr(agreed, count, PASS) < significance)
 
 
 def is_open(shares: Sequence[float], size: int) -> bool:
-    """Whether somebody needs more gold items: they agree less than they should, and it may be bad luck."""
-    return len(shares) < min(QUIZ, size) or (
-        len(shares) < size and float(np.mean(shares)) < PASS and not fails(shares, size)
-    )
+    """Return whether screening is undecided: the quiz is unfinished, or agreement is too low but may be bad luck."""
+    if len(shares) < min(QUIZ, size):
+        return True
+    return len(shares) < size and float(np.mean(shares)) < PASS and not fails(shares, size)
 
 
 @dataclass(frozen=True, slots=True)
 class StoppedAnnotator:
-    """An annotator to whom a task is closed, as they differ from the researcher too often."""
+    """An annotator who is locked out of a task for failing its gold items."""
 
     person: int
     name: str
     task: int
     task_name: str
     agreement: float
-    """With the researcher, from 0 to 1."""
+    """Agreement with the researcher, from 0 to 1."""
 
 
 def stopped(engine: Engine) -> list[StoppedAnnotator]:
-    """Who cannot go on with which task. `admit` lets them."""
+    """Return who is locked out of which task. `admit_annotator` overrides that."""
     with engine.connect() as connection:
         sizes = quiz_sizes(connection)
         passed = set(connection.execute(select(admitted.c.person, admitted.c.task)).all())
@@ -183,7 +203,7 @@ def stopped(engine: Engine) -> list[StoppedAnnotator]:
 
 
 def admit(engine: Engine, person: int, task: int, by: int | None = None) -> None:
-    """Let an annotator go on with a task although they did not pass its test items."""
+    """Let an annotator continue with a task although they failed its gold items."""
     with engine.begin() as connection:
         row = {"person": person, "task": task, "created": time.time()}
         if connection.execute(insert_new(connection, admitted).values(row).on_conflict_do_nothing()).rowcount:

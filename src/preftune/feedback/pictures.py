@@ -1,7 +1,7 @@
-"""Pictures that people judge: those that a table names or holds, checked, scaled, and kept with the project.
+"""Images for annotation: load those that a table names or embeds, validate and downscale them, and store them.
 
-In every text a picture is the name of a file, `pictures/HASH.webp`, with the hash of what it was made of. So the same file is the same
-picture everywhere, and records are complete beside a folder `pictures`.
+In any text, an image is a file name `pictures/HASH.webp`, where the hash is that of the source file. So the same file
+is the same image everywhere, and exported records only need a folder `pictures` next to them.
 """
 
 from __future__ import annotations
@@ -44,10 +44,14 @@ from preftune.runs.durable import replace_file
 
 FOLDER = "pictures"
 ENDINGS = (".png", ".jpg", ".jpeg", ".jfif", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".avif", ".heic", ".heif")
-MOST_PIXELS, MOST_KEPT = 100_000_000, 2048 * 2048
-"""Larger pictures are refused, or scaled."""
-SHARP, QUALITY = 256 * 256, 92
-"""Pictures with so few pixels keep each of them; others lose what nobody sees."""
+MOST_PIXELS = 100_000_000
+"""Images with more pixels are rejected."""
+MOST_KEPT = 2048 * 2048
+"""Images with more pixels are downscaled."""
+SHARP = 256 * 256
+"""Images up to this many pixels are stored losslessly."""
+QUALITY = 92
+"""WebP quality of larger images, at which the loss is not visible."""
 _NAME = re.compile(rf"[^\n]{{0,500}}(?:{'|'.join(map(re.escape, ENDINGS))})", re.IGNORECASE)
 _FOREIGN = re.compile(rf"(?:https?:)?//[^\s?#]+(?:{'|'.join(map(re.escape, ENDINGS))})(?:[?#]\S*)?", re.IGNORECASE)
 _DATA = re.compile(r"data:image/[\w.+-]+(?:;[\w=-]+)*;base64,", re.IGNORECASE)
@@ -56,11 +60,14 @@ _MARKDOWN = re.compile(r"(?<=\]\()[^()\s]+(?=\))")
 _LINE = re.compile(rf"(?:\n\n)?{PICTURE.pattern}(?:\n\n)?")
 
 Find = Callable[[str], bytes | None]
-"""What gives the content of a file that a cell names."""
+"""A function that returns the content of the file that a cell names, or None."""
 
 
 def as_webp(content: bytes) -> bytes:
-    """A picture as the app shows it: upright, on white, without data about its making. Raises RowError if it is none, or too large."""
+    """Convert an image to WebP: upright, on a white background and without EXIF metadata.
+
+    Raises RowError if the content is not an image or is too large.
+    """
     from PIL import Image, ImageOps
 
     try:
@@ -69,81 +76,93 @@ def as_webp(content: bytes) -> bytes:
             if pixels > MOST_PIXELS:
                 raise RowError("large_picture", f"{opened.width}x{opened.height}")
             scale = min(1.0, math.sqrt(MOST_KEPT / pixels))
-            opened.draft(
-                "RGB", (math.ceil(opened.width * scale), math.ceil(opened.height * scale))
-            )  # a JPEG is decoded in this size
+            # A JPEG is decoded directly at the reduced size.
+            opened.draft("RGB", (math.ceil(opened.width * scale), math.ceil(opened.height * scale)))
             profile = opened.info.get("icc_profile")
             image = ImageOps.exif_transpose(opened)
-            if image.mode.startswith("I"):  # 16 bits of grey
+            if image.mode.startswith("I"):  # 16-bit grayscale
                 image = image.convert("I").point(lambda value: value / 256).convert("L")
             if image.has_transparency_data:
                 image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
             image = image.convert("RGB")
         scale = min(1.0, math.sqrt(MOST_KEPT / (image.width * image.height)))
         if scale < 1:
-            image = image.resize(
-                (max(1, round(image.width * scale)), max(1, round(image.height * scale))), Image.Resampling.LANCZOS
-            )
-        made = io.BytesIO()
-        sharp = image.width * image.height <= SHARP
-        image.save(made, format="webp", lossless=sharp, quality=QUALITY, method=2, icc_profile=profile)
+            size = (max(1, round(image.width * scale)), max(1, round(image.height * scale)))
+            image = image.resize(size, Image.Resampling.LANCZOS)
+        output = io.BytesIO()
+        lossless = image.width * image.height <= SHARP
+        image.save(output, format="webp", lossless=lossless, quality=QUALITY, method=2, icc_profile=profile)
     except Image.DecompressionBombError:
         raise RowError("large_picture") from None
     except (OSError, SyntaxError, ValueError, ZeroDivisionError) as error:
         raise RowError("bad_picture", str(error)[:100]) from None
-    return made.getvalue()
+    return output.getvalue()
 
 
-# --- from cells --------------------------------------------------------------------------------------------------------------------------
+# --- Images in table cells ---
 
 
 def read(rows: Iterable[SourceRow], find: Find, ready: Path) -> tuple[list[SourceRow], dict[str, str]]:
-    """The rows with their pictures, each made ready in the folder `ready`; and why others cannot be shown, by what the cells say.
+    """Convert the images that rows refer to into the folder `ready`, and replace each reference with the stored name.
 
-    A cell may name a file, hold a `data:` address, or have either in Markdown. Nothing is fetched from other addresses.
+    Return the rows, and the reason for each reference that cannot be displayed. A cell may name a file, hold a `data:`
+    URL, or contain either in Markdown. Remote URLs are never fetched.
     """
-    given = list(rows)
-    wanted = list(dict.fromkeys(address for _, row in given for text in _texts(row) for address in _addresses(text)))
-    if not wanted:
-        return given, {}
+    all_rows = list(rows)
+    references: dict[str, None] = {}
+    for _, row in all_rows:
+        for text in _texts(row):
+            references |= dict.fromkeys(_addresses(text))
+    if not references:
+        return all_rows, {}
     ready.mkdir(parents=True, exist_ok=True)
-    with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:  # pixels are computed outside the interpreter's lock
-        made = dict(zip(wanted, pool.map(partial(_make, find=find, ready=ready), wanted), strict=True))
-    names = {address: name for address, name in made.items() if is_picture(name)}
-    problems = {address: reason for address, reason in made.items() if reason and address not in names}
-    return [SourceRow(where, _with_names(row, names)) for where, row in given], problems
+    with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:  # Pillow releases the GIL
+        results = dict(zip(references, pool.map(partial(_make, find=find, ready=ready), references), strict=True))
+    names = {reference: name for reference, name in results.items() if is_picture(name)}
+    problems = {reference: reason for reference, reason in results.items() if reason and reference not in names}
+    return [SourceRow(where, _with_names(row, names)) for where, row in all_rows], problems
 
 
 def _texts(value: Any) -> Iterator[str]:
     if isinstance(value, str):
         yield value
-    elif isinstance(value, Mapping | list):
-        for inner in value.values() if isinstance(value, Mapping) else value:
+    elif isinstance(value, Mapping):
+        for inner in value.values():
+            yield from _texts(inner)
+    elif isinstance(value, list):
+        for inner in value:
             yield from _texts(inner)
 
 
 def _addresses(text: str) -> Sequence[str]:
     if _DATA.match(text) or _NAME.fullmatch(text.strip()) or _FOREIGN.fullmatch(text.strip()):
         return [text]
-    inner = _MARKDOWN.findall(text) if "![" in text else []
-    return [one for one in inner if _DATA.match(one) or _NAME.fullmatch(one) or _FOREIGN.fullmatch(one)]
+    if "![" not in text:
+        return []
+    return [target for target in _MARKDOWN.findall(text) if _is_image_reference(target)]
+
+
+def _is_image_reference(target: str) -> bool:
+    return bool(_DATA.match(target) or _NAME.fullmatch(target) or _FOREIGN.fullmatch(target))
 
 
 _WRITING = threading.Lock()
-"""Two names may stand for the same picture."""
+"""Serializes writes, because two references may be the same image."""
 
 
-def _make(address: str, find: Find, ready: Path) -> str:
-    """The name of the picture at an address, or the reason why there is none; empty for other text."""
-    plain = address.strip()
+def _make(reference: str, find: Find, ready: Path) -> str:
+    """Convert an image and return its stored name, the reason for a failure, or an empty string for ordinary text."""
+    plain = reference.strip()
     try:
         if _FOREIGN.fullmatch(plain):
             return "foreign_picture"
         content = _decoded(plain) if _DATA.match(plain) else find(plain)
         if content is None:
             return "no_picture" if re.fullmatch(r"\S+", plain) else ""
-        exported = is_picture(f"{FOLDER}/{PurePosixPath(plain).name}")  # of a project: it keeps its name
-        name = PurePosixPath(plain).stem if exported else hashlib.sha256(content).hexdigest()
+        if is_picture(f"{FOLDER}/{PurePosixPath(plain).name}"):
+            name = PurePosixPath(plain).stem  # an image exported from a project keeps its name
+        else:
+            name = hashlib.sha256(content).hexdigest()
         file = ready / f"{name}.webp"
         if not file.exists():
             picture = as_webp(content)
@@ -163,65 +182,95 @@ def _decoded(address: str) -> bytes:
 
 def _with_names(value: Any, names: Mapping[str, str]) -> Any:
     if isinstance(value, str):
-        return names.get(value) or (
-            _MARKDOWN.sub(lambda match: names.get(match[0], match[0]), value) if "![" in value else value
-        )
+        if value in names:
+            return names[value]
+        if "![" in value:
+            return _MARKDOWN.sub(lambda match: names.get(match[0], match[0]), value)
+        return value
     if isinstance(value, Mapping):
         return {name: _with_names(inner, names) for name, inner in value.items()}
-    return [_with_names(inner, names) for inner in value] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [_with_names(inner, names) for inner in value]
+    return value
 
 
 def without_unseen(data: Dataset, problems: Mapping[str, str]) -> Dataset:
-    """The records without those whose question, or all of whose answers, should have pictures that cannot be shown."""
-    return data.without(
-        [_unseen(shown(example), [one.text for one in example.responses], problems) for example in data.examples]
-    )
+    """Drop records whose prompt has an image that cannot be displayed, or whose responses are images and one cannot."""
+    reasons = []
+    for example in data.examples:
+        reasons.append(_unseen(shown(example), [response.text for response in example.responses], problems))
+    return data.without(reasons)
 
 
 def is_unseen(item: Item, problems: Mapping[str, str]) -> str | None:
-    """The reason why people would see names instead of pictures; None if they see what they judge."""
+    """Return the reason why annotators would see a file name instead of an image, or None if the item is fine."""
     return _unseen(item.prompt, [text for text, _ in item.responses], problems)
 
 
 def _unseen(prompt: Any, texts: Sequence[str], problems: Mapping[str, str]) -> str | None:
+    if not problems:
+        return None
     reasons = [problems[text] for text in texts if text in problems]
     if reasons and all(text in problems or is_picture(text) for text in texts):
         return reasons[0]
-    asked = [prompt] if isinstance(prompt, str) else [turn["content"] for turn in prompt]
-    return next((problems[line] for text in asked if problems for line in text.splitlines() if line in problems), None)
+    contents = [prompt] if isinstance(prompt, str) else [turn["content"] for turn in prompt]
+    for content in contents:
+        for line in content.splitlines():
+            if line in problems:
+                return problems[line]
+    return None
 
 
 def why(reason: str) -> str:
-    """What is wrong with a picture, and the way out."""
+    """Return a message that says what is wrong with an image and how to fix it."""
     return t("{meaning}: {fix}", meaning(reason), t(REASONS[reason].fix))
 
 
 def shown(example: Example) -> str | list[dict[str, Any]]:
-    """The prompt as people see it: each picture is a line with its name. A system turn with facts also says where these are from."""
+    """Convert a record's prompt to the JSON form that a project stores and displays.
+
+    Each image becomes a line with its name. A system turn with retrieved passages keeps their sources.
+    """
     images = iter(images_in(example.prompt))
     if isinstance(example.prompt, str):
         return example.prompt
-    named = lambda text: re.sub(rf"\s*{MARK}\s*", lambda match: f"\n\n{next(images, match[0])}\n\n", text).strip("\n")
-    told = lambda turn: {FACTS: turn.extra[FACTS]} if FACTS in turn.extra else {}
-    text = lambda turn: named(turn.content) if IMAGES in turn.extra else turn.content
-    return [{"role": turn.role, "content": text(turn), **told(turn)} for turn in example.prompt]
+    turns = []
+    for turn in example.prompt:
+        content = turn.content
+        if IMAGES in turn.extra:
+            content = re.sub(rf"\s*{MARK}\s*", lambda match: f"\n\n{next(images, match[0])}\n\n", content).strip("\n")
+        stored: dict[str, Any] = {"role": turn.role, "content": content}
+        if FACTS in turn.extra:
+            stored[FACTS] = turn.extra[FACTS]
+        turns.append(stored)
+    return turns
 
 
 def as_prompt(prompt: Any) -> str | tuple[Message, ...]:
-    """The prompt of a record for what people saw."""
-    if isinstance(prompt, str) and not PICTURE.search(prompt):
-        return prompt
-    turns = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
-    named = lambda text: {IMAGES: [match[0] for match in PICTURE.finditer(text)]} if PICTURE.search(text) else {}
-    extra = lambda turn: named(turn["content"]) | ({FACTS: turn[FACTS]} if FACTS in turn else {})
-    return tuple(Message(turn["role"], _LINE.sub(MARK, turn["content"]), extra(turn)) for turn in turns)
+    """Convert a stored prompt back to a record's prompt; the inverse of `to_stored_prompt`."""
+    if isinstance(prompt, str):
+        if not PICTURE.search(prompt):
+            return prompt
+        prompt = [{"role": "user", "content": prompt}]
+    messages = []
+    for turn in prompt:
+        extra: dict[str, Any] = {}
+        image_names = [match[0] for match in PICTURE.finditer(turn["content"])]
+        if image_names:
+            extra[IMAGES] = image_names
+        if FACTS in turn:
+            extra[FACTS] = turn[FACTS]
+        messages.append(Message(turn["role"], _LINE.sub(MARK, turn["content"]), extra))
+    return tuple(messages)
 
 
 def beside(file: DataSource, ready: Path) -> tuple[DataSource, dict[str, str]]:
-    """A table on this computer with the pictures that it names, as `read` gives them."""
-    path, sheet = Path(file.name).expanduser(), None
+    """Run `resolve_row_images` on a local table, with image paths relative to the table's folder."""
+    path = Path(file.name).expanduser()
+    sheet = None
     if not path.exists() and ":" in file.name:
-        path, sheet = Path(file.name.rpartition(":")[0]).expanduser(), file.name.rpartition(":")[2]
+        workbook, _, sheet = file.name.rpartition(":")
+        path = Path(workbook).expanduser()
 
     def find(name: str) -> bytes | None:
         picture = path.parent / Path(name.replace("\\", "/")).expanduser()
@@ -232,58 +281,55 @@ def beside(file: DataSource, ready: Path) -> tuple[DataSource, dict[str, str]]:
 
 
 def among(files: Mapping[str, Path]) -> Find:
-    """Files by their names, with as many of their folders as tell them apart."""
+    """Return a function that finds a file by its name, with as many parent folders as make it unambiguous."""
     by_ending: dict[str, set[Path]] = {}
     for name, file in files.items():
         for ending in _endings(name):
             by_ending.setdefault(ending, set()).add(file)
 
     def find(name: str) -> bytes | None:
-        found = next((by_ending[ending] for ending in _endings(name) if ending in by_ending), set())
-        return min(found).read_bytes() if len(found) == 1 else None
+        matches = next((by_ending[ending] for ending in _endings(name) if ending in by_ending), set())
+        if len(matches) != 1:
+            return None
+        return min(matches).read_bytes()
 
     return find
 
 
 def _endings(name: str) -> list[str]:
-    """A name with all its folders, then without the first, and so on: `a/b.png`, `b.png`. Systems write the same name in several ways."""
-    parts = [
-        part
-        for part in unicodedata.normalize("NFC", name).casefold().replace("\\", "/").split("/")
-        if part not in ("", ".", "..")
-    ]
-    return ["/".join(parts[at:]) for at in range(len(parts))]
+    """Return the trailing parts of a path, longest first: `a/b.png`, `b.png`.
+
+    The path is normalized, because operating systems spell the same name in different ways.
+    """
+    normalized = unicodedata.normalize("NFC", name).casefold().replace("\\", "/")
+    parts = [part for part in normalized.split("/") if part not in ("", ".", "..")]
+    return ["/".join(parts[start:]) for start in range(len(parts))]
 
 
 def from_cells(rows: Iterable[SourceRow], path: Path, sheet: str | None, heading: int | None) -> Iterator[SourceRow]:
-    """The rows of a workbook with the pictures that lie in its cells."""
-    found: Mapping[tuple[int, int], bytes] = {}
+    """Yield the rows of a workbook with the images embedded in its cells as `data:` URLs."""
+    embedded: Mapping[tuple[int, int], bytes] = {}
     names: Sequence[str] = ()
     for number, (where, row) in enumerate(rows):
         if not number and path.name.lower().endswith(WORKBOOKS):
             title = sheet or where.rpartition(":")[0].rpartition(":")[2]
-            if found := cell_pictures(path, title):
+            embedded = cell_pictures(path, title)
+            if embedded:
                 names = [name or unnamed(place) for place, name in enumerate(top_of(path, title, heading)[1].names, 1)]
-        if found and isinstance(row, Mapping):
+        if embedded and isinstance(row, Mapping):
             line = int(where.rpartition(":")[2])
-            here = {
-                names[column]: content for (at, column), content in found.items() if at == line and column < len(names)
-            }
-            row = {
-                **row,
-                **{
-                    name: f"data:image/any;base64,{base64.b64encode(content).decode()}"
-                    for name, content in here.items()
-                },
-            }
+            row = dict(row)
+            for (image_line, column), content in embedded.items():
+                if image_line == line and column < len(names):
+                    row[names[column]] = f"data:image/any;base64,{base64.b64encode(content).decode()}"
         yield SourceRow(where, row)
 
 
-# --- in the project ----------------------------------------------------------------------------------------------------------------------
+# --- Images in the project ---
 
 
 def store(engine: Engine, ready: Path) -> None:
-    """Keep the pictures of a folder with the project. Each is a transaction of its own: nobody waits long to judge."""
+    """Store a folder's images in the project, one transaction each so that annotators are not blocked for long."""
     with engine.connect() as connection:
         known = set(connection.scalars(select(pictures.c.name)))
     for file in ready.glob("*.webp"):
@@ -294,16 +340,19 @@ def store(engine: Engine, ready: Path) -> None:
 
 
 def content_of(engine: Engine, name: str) -> bytes | None:
-    """A picture by its hash."""
+    """Return the image with this hash, or None."""
     with engine.connect() as connection:
         return connection.scalar(select(pictures.c.content).where(pictures.c.name == name))
 
 
 def write(engine: Engine, examples: Iterable[Example], folder: Path) -> None:
-    """Write the pictures of the records into the folder `pictures` beside them, except those that are there."""
+    """Write the records' images to the subfolder `pictures` of `folder`, skipping those that already exist."""
     for name in Counter(name for example in examples for name in _names_in(example)):
         file = folder / FOLDER / f"{name}.webp"
-        if not file.exists() and (content := content_of(engine, name)) is not None:
+        if file.exists():
+            continue
+        content = content_of(engine, name)
+        if content is not None:
             file.parent.mkdir(parents=True, exist_ok=True)
             replace_file(file, content)
 
@@ -313,43 +362,45 @@ def _names_in(example: Example) -> Iterator[str]:
     return (match[1] for text in texts for match in PICTURE.finditer(text))
 
 
-# --- without a table ----------------------------------------------------------------------------------------------------------------------
+# --- Images uploaded without a table ---
 
 
 _SIDE = re.compile(r"(.*[^\W_].*?)[ _.-]+([a-h1-8])", re.DOTALL | re.IGNORECASE)
 
 
 def as_table(names: Sequence[str]) -> str:
-    """A table with the same picture of each folder in a row, as several models drew it, or else `fox-a.png` beside `fox-b.png`.
+    """Build a CSV table that groups images by their file names. Return an empty string if the names have no pattern.
 
-    Empty where the names do not tell.
+    A row has the images with the same name in each folder (one folder per model), or else `fox-a.png` and `fox-b.png`.
     """
     by_folder: dict[str, dict[str, str]] = {}
     by_side: dict[str, dict[str, str]] = {}
     for name in names:
         path = PurePosixPath(name)
         by_folder.setdefault(path.stem, {})[path.parent.name] = name
-        if side := _SIDE.fullmatch(path.stem):
+        side = _SIDE.fullmatch(path.stem)
+        if side:
             by_side.setdefault(f"{path.parent}/{side[1]}", {})[side[2].lower()] = name
     for rows, are_models in ((by_folder, True), (by_side, False)):
         columns = sorted({column for row in rows.values() for column in row})
-        whole = sum(len(row) == len(columns) for row in rows.values())
-        if 2 <= len(columns) <= len(LETTERS) and 2 * whole > len(rows) and sum(map(len, rows.values())) == len(names):
+        complete_rows = sum(len(row) == len(columns) for row in rows.values())
+        uses_every_image = sum(map(len, rows.values())) == len(names)
+        if 2 <= len(columns) <= len(LETTERS) and 2 * complete_rows > len(rows) and uses_every_image:
             return _written(rows, columns, are_models)
     return ""
 
 
 def _written(rows: dict[str, dict[str, str]], columns: Sequence[str], are_models: bool) -> str:
     text = io.StringIO()
-    table, letters = csv.writer(text), LETTERS[: len(columns)]
-    table.writerow(
-        [
-            "prompt",
-            *(f"response_{letter}" for letter in letters),
-            *(f"model_{letter}" for letter in letters if are_models),
-        ]
-    )
+    table = csv.writer(text)
+    letters = LETTERS[: len(columns)]
+    header = ["prompt", *(f"response_{letter}" for letter in letters)]
+    models: Sequence[str] = ()
+    if are_models:
+        header += [f"model_{letter}" for letter in letters]
+        models = columns
+    table.writerow(header)
     for stem, row in rows.items():
-        question = " ".join(re.split(r"[\s_]+", PurePosixPath(stem).name))
-        table.writerow([question, *(row.get(column, "") for column in columns), *(columns if are_models else ())])
+        prompt = " ".join(re.split(r"[\s_]+", PurePosixPath(stem).name))
+        table.writerow([prompt, *(row.get(column, "") for column in columns), *models])
     return text.getvalue()

@@ -1,4 +1,4 @@
-"""How far the work is, how fast people judge, and when it may end."""
+"""Annotation progress: completion per task, annotator throughput, and the estimated completion date."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from preftune.feedback.schema import assignments, items, judgements, persons, ta
 
 DAY = 86400
 QUARTER = 900
-"""Times are read in quarters of an hour: the offsets of all time zones are whole numbers of them."""
+"""Timestamps are bucketed by quarter hour, because every time zone offset is a multiple of that."""
 DAYS = 14
-"""Days that are shown, and from which the end is estimated."""
+"""Number of days that are displayed and used to estimate completion."""
 NEWEST = 2000
-"""Judgements whose times are read."""
+"""Number of recent annotations whose durations are averaged."""
 
 
 @dataclass(frozen=True, slots=True)
 class TaskProgress:
-    """How many of the judgements that a task needs are there. An item may have more, which count too."""
+    """How many of the annotations that a task needs are done. An item may have extra ones, which count too."""
 
     id: int
     name: str
@@ -37,14 +37,15 @@ class TaskProgress:
 
     @property
     def needed(self) -> int:
-        """Judgements in all."""
+        """The total number of annotations required."""
         return self.items * self.overlap
 
 
 def task_progress(engine: Engine) -> list[TaskProgress]:
-    """Every task, in the order in which they were made."""
-    wanted = case((items.c.done > tasks.c.overlap, tasks.c.overlap), else_=items.c.done)
-    count, done = func.count(items.c.id), func.coalesce(func.sum(wanted), 0)
+    """Return the progress of every task, in order of creation."""
+    capped = case((items.c.done > tasks.c.overlap, tasks.c.overlap), else_=items.c.done)
+    count = func.count(items.c.id)
+    done = func.coalesce(func.sum(capped), 0)
     query = (
         select(tasks.c.id, tasks.c.name, tasks.c.kind, tasks.c.overlap, count.label("items"), done.label("done"))
         .outerjoin(items, and_(items.c.task == tasks.c.id, items.c.gold.is_(None), items.c.removed.is_(None)))
@@ -61,7 +62,7 @@ def task_progress(engine: Engine) -> list[TaskProgress]:
 
 @dataclass(frozen=True, slots=True)
 class PersonPace:
-    """What one person has judged."""
+    """One annotator's throughput."""
 
     name: str
     judged: int
@@ -72,31 +73,31 @@ class PersonPace:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """In how many days the work may end. Four of five projects end between `soonest` and `latest`."""
+    """An 80% prediction interval for the number of days until the work is complete."""
 
     soonest: float
     latest: float | None
-    """None where the pace changes so much that there is no saying."""
+    """None if the pace varies too much to give an upper bound."""
 
 
 @dataclass(frozen=True)
 class Pace:
-    """The judgements of the app by day and by person. Imported ones say nothing about the pace."""
+    """Annotations made in the app, by day and by person. Imported ones are excluded: they say nothing about pace."""
 
     days: Sequence[tuple[date, int]]
     people: Sequence[PersonPace]
     recent: Sequence[int]
-    """Judgements that count in each of the last whole 24 hours since the first one, the newest first."""
+    """Number of valid annotations in each complete 24-hour period since the first one, newest first."""
     seconds: Mapping[int, float]
-    """By task: the mean time of its newest judgements."""
+    """The mean duration of recent annotations, by task."""
 
 
 def pace(engine: Engine, now: float | None = None) -> Pace:
-    """Who judged how much, and when."""
-    now = time.time() if now is None else now
-    quarter = (
-        cast(assignments.c.expires, BigInteger) // QUARTER
-    )  # when the item was judged first: a change is no further work
+    """Compute annotation throughput by day and by person."""
+    if now is None:
+        now = time.time()
+    # `expires` is when the item was first annotated, so an edit does not count as more work.
+    quarter = cast(assignments.c.expires, BigInteger) // QUARTER
     made_here = [~judgements.c.key.startswith(prefix) for prefix in IMPORTED]
     query = (
         select(persons.c.name, quarter, func.count(), func.count().filter(IS_VOTE))
@@ -111,54 +112,60 @@ def pace(engine: Engine, now: float | None = None) -> Pace:
     )
     with snapshot(engine).connect() as connection:
         rows = connection.execute(query).all()
-        times = defaultdict[int, list[float]](list)
-        for task, taken in connection.execute(newest.order_by(judgements.c.id.desc()).limit(NEWEST)):
-            times[task].append(taken)
-    by_day, by_person, week, periods, last = (
-        Counter[date](),
-        Counter[str](),
-        Counter[str](),
-        Counter[int](),
-        dict[str, int](),
-    )
-    for name, at, count, counted in rows:
-        moment, ago = at * QUARTER, int(max(now - at * QUARTER, 0) // DAY)
-        by_day[datetime.fromtimestamp(moment).date()] += count
+        durations = defaultdict[int, list[float]](list)
+        for task, seconds in connection.execute(newest.order_by(judgements.c.id.desc()).limit(NEWEST)):
+            durations[task].append(seconds)
+    by_day = Counter[date]()
+    by_person = Counter[str]()
+    last_week = Counter[str]()
+    votes_by_days_ago = Counter[int]()
+    last_active: dict[str, int] = {}
+    for name, bucket, count, vote_count in rows:
+        timestamp = bucket * QUARTER
+        days_ago = int(max(now - timestamp, 0) // DAY)
+        by_day[datetime.fromtimestamp(timestamp).date()] += count
         by_person[name] += count
-        week[name] += count if ago < 7 else 0
-        periods[ago] += counted
-        last[name] = max(last.get(name, 0), moment)
+        if days_ago < 7:
+            last_week[name] += count
+        votes_by_days_ago[days_ago] += vote_count
+        last_active[name] = max(last_active.get(name, 0), timestamp)
     today = datetime.fromtimestamp(now).date()
-    dates = [today - timedelta(days=ago) for ago in reversed(range(DAYS))]
+    dates = [today - timedelta(days=days_ago) for days_ago in reversed(range(DAYS))]
+    complete_days = min(max(votes_by_days_ago, default=0), DAYS)  # the oldest period is incomplete
     return Pace(
-        [(one, by_day[one]) for one in dates],
+        [(day, by_day[day]) for day in dates],
         [
-            PersonPace(name, count, week[name], datetime.fromtimestamp(last[name]))
+            PersonPace(name, count, last_week[name], datetime.fromtimestamp(last_active[name]))
             for name, count in by_person.most_common()
         ],
-        [periods[ago] for ago in range(min(max(periods, default=0), DAYS))],  # the first of all periods is not whole
-        {task: _mean_time(taken) for task, taken in times.items()},
+        [votes_by_days_ago[days_ago] for days_ago in range(complete_days)],
+        {task: _mean_time(seconds) for task, seconds in durations.items()},
     )
 
 
 def _mean_time(seconds: Sequence[float]) -> float:
-    """The mean, in which a break counts as ten usual times: some questions take long, and a median would leave them out."""
-    longest = 10 * statistics.median(seconds)
-    return statistics.fmean(min(one, longest) for one in seconds)
+    """Return the mean duration, capping each one at ten times the median to limit the effect of breaks.
+
+    The median itself would ignore the items that really do take long.
+    """
+    cap = 10 * statistics.median(seconds)
+    return statistics.fmean(min(duration, cap) for duration in seconds)
 
 
 def seconds_left(found: Pace, left: Mapping[int, int]) -> float:
-    """How long people will judge until so many more judgements of each task are there; 0 where no time is known."""
-    usual = statistics.fmean(found.seconds.values()) if found.seconds else 0.0
-    return sum(count * found.seconds.get(task, usual) for task, count in left.items())
+    """Estimate the working time for `left` more annotations per task. Return 0 if no durations are known."""
+    default = statistics.fmean(found.seconds.values()) if found.seconds else 0.0
+    return sum(count * found.seconds.get(task, default) for task, count in left.items())
 
 
 def expected_end(recent: Sequence[int], left: int) -> End | None:
-    """When `left` more judgements are there, from the judgements of the last days. None where fewer than three days are known, or nobody
-    judged in them.
+    """Estimate the days until `left` more annotations are done, from recent daily counts.
 
-    After d days there are m d judgements, +- t s sqrt(d + d^2 / n): m and s are the mean and the standard deviation of the n known days,
-    and t bounds four fifths of Student's distribution. The two ends are the roots of the quadratic equation in d.
+    Return None if fewer than three days are known or all counts are zero.
+
+    After d days there are m d +- t s sqrt(d + d^2 / n) annotations, where m and s are the mean and the standard
+    deviation of the n known days, and +-t bounds the central 80% of Student's t distribution. The ends of the interval
+    are the roots of the resulting quadratic equation in d.
     """
     count = len(recent)
     if count < 3 or not any(recent):
@@ -167,6 +174,7 @@ def expected_end(recent: Sequence[int], left: int) -> End | None:
 
     mean = statistics.fmean(recent)
     noise = float(stdtrit(count - 1, 0.9)) ** 2 * statistics.variance(recent)
-    a, b = mean**2 - noise / count, 2 * mean * left + noise
+    a = mean**2 - noise / count
+    b = 2 * mean * left + noise
     root = (b**2 - 4 * a * left**2) ** 0.5
     return End(2 * left**2 / (b + root), (b + root) / (2 * a) if a > 0 else None)

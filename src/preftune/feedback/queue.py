@@ -1,6 +1,7 @@
-"""Which item somebody is given next: one that waits, or one on which annotators disagree.
+"""The annotation queue: select the next item to annotate, and find the items that need adjudication.
 
-An item has as many places as its task asks annotators. Those who judged it hold one, and those who have it open.
+An item has one slot for each annotator that its task asks for. A slot is occupied by an annotation or by an unexpired
+reservation.
 """
 
 from __future__ import annotations
@@ -35,27 +36,27 @@ from preftune.feedback.person_tasks import TestedTasks, tasks_of, tested
 from preftune.feedback.schema import GOLD, WAITING, assignments, items, judgements, persons, tasks
 
 LATER = "later"
-"""The reason of an open assignment that its annotator put off: it comes again when nothing else is left."""
+"""The `reason` of an open assignment that its annotator postponed. It comes back when nothing else is left."""
 APART = {"preferences": 1.0, "steps": 2.0, "ratings": 2.0}
-"""Two answers disagree if they are so far apart: one prefers the first response and one the second, a step is right and wrong, ratings
-differ by two points. Marked errors and written texts always differ and are never disputed."""
+"""The distance at which two annotations disagree: opposite preferences, a step labeled both right and wrong, or ratings
+two points apart. Error spans and written texts always differ and are never disputed."""
 STEP = 500
-"""Items that are compared in one query."""
+"""Number of items whose votes are compared in one query."""
 
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """An annotator's own progress."""
+    """An annotator's progress."""
 
     done: int
     left: int
-    """Items that still need a judgement and that they have not seen."""
+    """Items that still need an annotation and that this annotator has not finished or skipped."""
     failed: bool = False
-    """Whether a task is closed to them, as they differ from the researcher too often."""
+    """Whether they are locked out of a task for failing too many gold items."""
 
 
 def judged_by(engine: Engine, person: int) -> Counts:
-    """How many items somebody has judged, and how many wait for them."""
+    """Count the items that a person has annotated and those that are waiting for them."""
     ended = exists().where(
         assignments.c.item == items.c.id, assignments.c.person == person, assignments.c.state != "open"
     )
@@ -73,64 +74,72 @@ def judged_by(engine: Engine, person: int) -> Counts:
 
 
 def first_waiting(connection: Connection, person: int, now: float, task: int | None = None) -> int | None:
-    """The item that somebody is given next; items that others have begun come first, and those that they put off last."""
+    """Return a person's next item. Partly annotated items come first, and those that they postponed come last."""
     tests = tested(connection, person)
-    mine = [one for one in tasks_of(connection, person) if task in (None, one.id) and one.id not in tests.closed]
-    return next((item for item in _candidates(connection, person, now, mine, tests) if item is not None), None)
+    open_tasks = [row for row in tasks_of(connection, person) if task in (None, row.id) and row.id not in tests.closed]
+    for item in _candidates(connection, person, now, open_tasks, tests):
+        if item is not None:
+            return item
+    return None
 
 
 def _candidates(
-    connection: Connection, person: int, now: float, mine: Sequence[Row[Any]], tests: TestedTasks
+    connection: Connection, person: int, now: float, open_tasks: Sequence[Row[Any]], tests: TestedTasks
 ) -> Iterable[int | None]:
-    """Each query is for one task and one number of judgements: an index gives these items in order, so the first one is found at once in
-    a project of any size.
+    """Lazily yield candidate items in order of priority; None where a query finds nothing.
+
+    Each query covers one task and one annotation count. An index returns such items in order, so the first one is found
+    quickly in a project of any size.
     """
-    own = exists().where(assignments.c.item == items.c.id, assignments.c.person == person)
-    put_off = own.where(assignments.c.state == "open", assignments.c.reason == LATER)
-    holds_or_ended = own.where(or_(assignments.c.state != "open", assignments.c.expires > now))
-    first = select(items.c.id).where(~holds_or_ended).order_by(items.c.id).limit(1)
-    for task in mine:
+    assigned = exists().where(assignments.c.item == items.c.id, assignments.c.person == person)
+    postponed = assigned.where(assignments.c.state == "open", assignments.c.reason == LATER)
+    reserved_or_ended = assigned.where(or_(assignments.c.state != "open", assignments.c.expires > now))
+    first = select(items.c.id).where(~reserved_or_ended).order_by(items.c.id).limit(1)
+    for task in open_tasks:
         if task.id in tests.due:
             gold = (items.c.task == task.id, GOLD, items.c.removed.is_(None))
-            yield connection.scalar(first.where(*gold).order_by(None).order_by(put_off, items.c.id))
-            if task.id in tests.tested:  # nobody comes past the test by skipping it
+            yield connection.scalar(first.where(*gold).order_by(None).order_by(postponed, items.c.id))
+            if task.id in tests.tested:  # skipping gold items must not be a way past the test
                 skipped = (
                     select(items.c.id)
                     .join(assignments)
                     .where(*gold, assignments.c.person == person, assignments.c.state == "skipped")
                 )
                 yield connection.scalar(skipped.order_by(assignments.c.expires).limit(1))
-    for task in mine:
+    for task in open_tasks:
         for done in reversed(range(task.overlap)):
-            free = done + _reserved(now) < task.overlap
-            yield connection.scalar(first.where(items.c.task == task.id, items.c.done == done, WAITING, ~put_off, free))
-    again = select(items.c.id).select_from(ASSIGNED).order_by(assignments.c.expires).limit(1)
-    again = again.where(assignments.c.person == person, assignments.c.state == "open", assignments.c.expires <= now)
+            has_slot = done + _reserved(now) < task.overlap
+            yield connection.scalar(
+                first.where(items.c.task == task.id, items.c.done == done, WAITING, ~postponed, has_slot)
+            )
+    expired = select(items.c.id).select_from(ASSIGNED).order_by(assignments.c.expires).limit(1)
+    expired = expired.where(assignments.c.person == person, assignments.c.state == "open", assignments.c.expires <= now)
+    task_ids = [task.id for task in open_tasks]
     yield connection.scalar(
-        again.where(assignments.c.reason == LATER, tasks.c.id.in_([one.id for one in mine]), PRESENT, _free(now) > 0)
+        expired.where(assignments.c.reason == LATER, tasks.c.id.in_(task_ids), PRESENT, _free(now) > 0)
     )
 
 
 def _reserved(now: float) -> ColumnElement[int]:
-    """How many annotators have an item open."""
+    """Build the SQL expression for an item's number of unexpired reservations."""
     taken = assignments.alias()
     holds = (taken.c.item == items.c.id, taken.c.state == "open", taken.c.expires > now)
     return select(func.count()).where(*holds).correlate(items).scalar_subquery()
 
 
 def _free(now: float) -> ColumnElement[int]:
-    """How many places an item has left, of items joined with their tasks. Everybody may judge a gold one."""
+    """Build the SQL expression for an item's free slots (join items with tasks). Gold items have unlimited slots."""
     places = case((GOLD, literal(2**31 - 1, Integer)), else_=tasks.c.overlap)
     return places - items.c.done - _reserved(now)
 
 
 def places_left(connection: Connection, item: int, now: float) -> int:
-    """How many more annotators may judge an item; below 0 where more did than its task asks."""
+    """Return how many more annotators may annotate an item; negative if it has more than its task asks for."""
     return connection.scalars(select(_free(now)).select_from(items.join(tasks)).where(items.c.id == item)).one()
 
 
 def count_late(connection: Connection, among: ColumnElement[bool], now: float) -> int:
-    """Count late judgements, the oldest first, where an item has a place for them again. Returns how many."""
+    """Promote late annotations, oldest first, on items that have a free slot again. Return how many were promoted."""
     free = _free(now).label("free")
     late = select(assignments.c.id, assignments.c.item, free).select_from(ASSIGNED).order_by(assignments.c.expires)
     by_item: dict[int, list[int]] = defaultdict(list)
@@ -144,48 +153,58 @@ def count_late(connection: Connection, among: ColumnElement[bool], now: float) -
 
 
 def set_counted(connection: Connection, person: int, counted: bool) -> None:
-    """Leave an annotator's judgements out, so that their items are open again at once, or count them again."""
-    before, after = ("withdrawn", "done") if counted else ("done", "withdrawn")
-    own = assignments.c.person == person
-    judged = lambda state: items.c.id.in_(select(assignments.c.item).where(own, assignments.c.state == state))
-    connection.execute(update(items).where(judged(before)).values(done=items.c.done + (1 if counted else -1)))
-    connection.execute(update(assignments).where(own, assignments.c.state == before).values(state=after))
+    """Include an annotator's annotations again, or withdraw them, which immediately reopens their items."""
+    if counted:
+        old_state = "withdrawn"
+        new_state = "done"
+        change = 1
+    else:
+        old_state = "done"
+        new_state = "withdrawn"
+        change = -1
+    of_person = assignments.c.person == person
+
+    def assigned_in_state(state: str) -> ColumnElement[bool]:
+        return items.c.id.in_(select(assignments.c.item).where(of_person, assignments.c.state == state))
+
+    connection.execute(update(items).where(assigned_in_state(old_state)).values(done=items.c.done + change))
+    connection.execute(update(assignments).where(of_person, assignments.c.state == old_state).values(state=new_state))
     if not counted:
         now = time.time()
         connection.execute(
-            update(assignments).where(own, assignments.c.state.in_(("open", DISPUTED))).values(expires=now)
+            update(assignments).where(of_person, assignments.c.state.in_(("open", DISPUTED))).values(expires=now)
         )
-        count_late(connection, judged(after), now)
+        count_late(connection, assigned_in_state(new_state), now)
 
 
 def disagree(kind: str, values: Iterable[Mapping[str, Any]]) -> bool:
-    """Whether any two of these judgements of one item contradict each other. Of comparisons, what else people rated is no reason."""
-    compares = kind in ("pair", "rank")
-    said: dict[Any, list[float]] = defaultdict(list)
+    """Return whether any two annotations of an item contradict each other. In comparisons only the preference counts."""
+    is_comparison = kind in ("pair", "rank")
+    labels: dict[Any, list[float]] = defaultdict(list)
     for value in values:
-        for about, attribute, part, number in measures(kind, value):
-            if about == "preferences" or not compares:
-                said[about, attribute, part].append(number)
-    return any(max(numbers) - min(numbers) >= APART.get(key[0], math.inf) for key, numbers in said.items())
+        for measure, attribute, part, number in measures(kind, value):
+            if measure == "preferences" or not is_comparison:
+                labels[measure, attribute, part].append(number)
+    return any(max(numbers) - min(numbers) >= APART.get(key[0], math.inf) for key, numbers in labels.items())
 
 
 _compared: WeakKeyDictionary[Engine, dict[int, tuple[Any, bool]]] = WeakKeyDictionary()
-"""By item: which judgements were compared last, and whether they disagree."""
+"""For each item: a fingerprint of the votes that were last compared, and whether they disagree."""
 
 
 def disputed(connection: Connection, among: Collection[int] | None = None) -> list[int]:
-    """Finished items on which annotators disagree and that have no verdict yet, in the order in which they were added.
+    """Return the finished items on which annotators disagree and that have no verdict yet, oldest first.
 
-    `among` are the tasks to look at, all unless told.
+    `among` restricts the search to these tasks.
     """
     finished = _finished(connection)
     _compare(connection, finished)
-    known = _compared[connection.engine]
-    return [row.id for row in finished if known[row.id][1] and (among is None or row.task in among)]
+    cache = _compared[connection.engine]
+    return [row.id for row in finished if cache[row.id][1] and (among is None or row.task in among)]
 
 
 def compare_votes(engine: Engine) -> None:
-    """Compare all votes for the first time: in steps, between which others judge."""
+    """Fill the disagreement cache on first use, in batches so that annotators are not blocked in the meantime."""
     if engine in _compared:
         return
     with engine.connect() as connection:
@@ -196,7 +215,7 @@ def compare_votes(engine: Engine) -> None:
 
 
 def _finished(connection: Connection) -> Sequence[Row[Any]]:
-    """Finished items with several votes and without a verdict, and which votes they are."""
+    """Return the finished items that have several votes and no verdict, each with a fingerprint of its votes."""
     ids = judgements.c.id
     query = (
         select(items.c.id, items.c.task, tasks.c.kind, func.count(), func.max(ids), func.sum(ids))
@@ -210,22 +229,23 @@ def _finished(connection: Connection) -> Sequence[Row[Any]]:
 
 
 def _compare(connection: Connection, finished: Sequence[Row[Any]]) -> None:
-    """Compare the votes of the items that have others than when they were compared last."""
-    known = _compared.setdefault(connection.engine, {})
-    changed = {row.id: row for row in finished if known.get(row.id, (None,))[0] != tuple(row)}
+    """Recompute disagreement for the items whose votes have changed since they were last compared."""
+    cache = _compared.setdefault(connection.engine, {})
+    changed = {row.id: row for row in finished if cache.get(row.id, (None,))[0] != tuple(row)}
     for start in range(0, len(changed), STEP):
-        some = list(changed)[start : start + STEP]
+        batch = list(changed)[start : start + STEP]
         values = defaultdict(list)
-        votes = select(items.c.id, judgements.c.value).select_from(SAID).where(items.c.id.in_(some), IS_VOTE)
+        votes = select(items.c.id, judgements.c.value).select_from(SAID).where(items.c.id.in_(batch), IS_VOTE)
         for item, value in connection.execute(votes):
             values[item].append(value)
-        known.update({item: (tuple(changed[item]), disagree(changed[item].kind, values[item])) for item in some})
+        cache.update({item: (tuple(changed[item]), disagree(changed[item].kind, values[item])) for item in batch})
 
 
 def drawn(connection: Connection, task: int) -> tuple[int, int] | None:
-    """One of the task's items that nobody was given yet, chosen at random, and how many there are; None where there is none."""
-    fresh = and_(items.c.task == task, WAITING, ~exists().where(assignments.c.item == items.c.id))
-    found = connection.execute(
-        select(items.c.id, func.count().over()).where(fresh).order_by(func.random()).limit(1)
-    ).first()
-    return None if found is None else (found[0], found[1])
+    """Sample one of a task's unassigned items uniformly. Return its id and the pool size, or None if there is none."""
+    unassigned = and_(items.c.task == task, WAITING, ~exists().where(assignments.c.item == items.c.id))
+    query = select(items.c.id, func.count().over()).where(unassigned).order_by(func.random()).limit(1)
+    row = connection.execute(query).first()
+    if row is None:
+        return None
+    return row[0], row[1]

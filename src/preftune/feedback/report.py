@@ -1,4 +1,4 @@
-"""What judgements say, and how far they can be trusted: agreement, annotators, models, what else moved the votes."""
+"""Annotation quality report: inter-annotator agreement (Krippendorff's alpha), annotator statistics, model ranking."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from itertools import combinations
 from statistics import median
 from typing import Any, Self
@@ -29,49 +30,49 @@ from preftune.feedback.queue import APART, disputed
 from preftune.feedback.schema import events, items, judgements, persons, tasks
 
 ROUNDS = 1000
-"""Resamples of items behind the interval of alpha."""
+"""Number of bootstrap resamples for the confidence interval of alpha."""
 UNNAMED = "Responses without a model's name are left out where models are compared. Name them on the page Results."
 SHARED = 5
-"""Items that two annotators must both have judged, to say how often they contradict each other."""
+"""Number of items that two annotators must have in common for their contradiction rate to be reported."""
 MOST = 2 / 3
-"""Who made a larger share of the judgements leaves little to say about others."""
+"""If one annotator made more than this share of the annotations, little can be said about the others."""
 Said = Mapping[tuple[str, str], Mapping[tuple[int, Hashable], Mapping[str, float]]]
-"""What annotators said in numbers: by what it is about and the attribute, by the part of an item, by annotator."""
+"""Numeric labels, keyed by (measure, attribute), then by (item, part of the item), then by annotator."""
 NAME = "results"
-"""Of the setting that holds them."""
+"""Name of the setting in which the computed results are cached."""
 
 
 @dataclass(frozen=True, slots=True)
 class AnnotatorAgreement:
-    """How far annotators agree on one kind of judgement."""
+    """Inter-annotator agreement on one measure."""
 
     about: str
-    """Preferences, ratings, steps, or marked errors: how much text was marked, each error with its weight."""
+    """The measure: preferences, ratings, steps, or marked errors (the sum of the weights of the error spans)."""
     attribute: str
-    """Of ratings, else empty."""
+    """The rated attribute; empty for other measures."""
     items: int
-    """Pairs, responses or steps that two or more annotators judged."""
+    """Number of pairs, responses or steps that two or more annotators labeled."""
     raw: float
-    """How often two annotators say the same."""
+    """How often two annotators give the same label."""
     alpha: float
-    """Krippendorff's alpha (preferences: ordinal, all others: interval): 1 is full agreement, 0 what chance gives."""
+    """Krippendorff's alpha (ordinal for preferences, otherwise interval): 1 is full agreement, 0 is chance level."""
     low: float
     high: float
 
     @property
     def has_alpha(self) -> bool:
-        """Alpha is not defined where everybody says the same of everything: chance gives that too."""
+        """Whether alpha is defined. It is not if all labels are the same, because chance agreement is then perfect."""
         return not np.isnan(self.alpha)
 
 
 @dataclass(frozen=True, slots=True)
 class Annotator:
-    """One annotator's share in the work, and what is odd about it."""
+    """One annotator's statistics and quality flags."""
 
     name: str
     judgements: int
     reliability: float
-    """The weight of their votes, 0 to 1; 0.5 where nothing is known of them."""
+    """The weight of their votes, from 0 to 1; 0.5 without any evidence."""
     researcher: float | None
     """Mean agreement with the researcher on gold items; None without any."""
     seconds: float | None
@@ -82,34 +83,36 @@ class Annotator:
 
 @dataclass(frozen=True, slots=True)
 class Disputes:
-    """Items on which annotators disagree: how many an adjudicator has decided, and how many wait."""
+    """Items on which annotators disagree: how many have been adjudicated, and how many are waiting."""
 
     decided: int
     waiting: int
     items: Sequence[int] = ()
-    """Those that wait."""
+    """Ids of the waiting items."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contradictions:
-    """How often two annotators contradict each other: one prefers the first response and one the second, a step is right and wrong, or
-    ratings differ by two points."""
+    """How often two annotators contradict each other.
+
+    A contradiction is an opposite preference, a step labeled both right and wrong, or ratings two points apart.
+    """
 
     first: str
     second: str
     items: int
-    """Items that both judged."""
+    """Number of items that both annotated."""
     contradicted: int
 
     @property
     def share(self) -> float:
-        """Of the items that both judged."""
+        """The fraction of their common items on which they contradict each other."""
         return self.contradicted / self.items
 
 
 @dataclass(frozen=True, kw_only=True)
 class ProjectReport(Ranking):
-    """Everything that the judgements of a project say."""
+    """All statistics computed from a project's annotations."""
 
     judgements: int
     unused: Mapping[str, int]
@@ -117,72 +120,82 @@ class ProjectReport(Ranking):
     annotators: Sequence[Annotator]
     disputes: Disputes | None = None
     win_rates: Sequence[Any] = ()
-    """Empty: earlier releases corrected those of one task here, and programs may read them."""
+    """Always empty. Older releases stored one task's corrected win rates here, and programs may read the field."""
     notes: Sequence[str] = field(default_factory=tuple)
     means: Sequence[Mean] = ()
     contradictions: Sequence[Contradictions] = ()
-    """Of two annotators each, those who differ most first."""
+    """For pairs of annotators, highest contradiction rate first."""
     groups: Sequence[Ranking] = ()
-    """Where some models never met others: a ranking of each group."""
+    """If the comparison graph is disconnected, a ranking of each group of models."""
 
     def called(self, name: Callable[[str], str]) -> Self:
-        """See `Ranking`. Means keep the stored names too."""
-        return replace(super().called(name), groups=[one.called(name) for one in self.groups])
+        """Return a copy with display names (see `ModelRanking`). The means keep the stored names too."""
+        return replace(super().called(name), groups=[group.called(name) for group in self.groups])
 
     @property
     def rankings(self) -> Sequence[Ranking]:
-        """One for each group of models that were compared with each other."""
-        return self.groups or ((self,) if self.ladder else ())
+        """One ranking for each group of models that were compared with each other."""
+        if self.groups:
+            return self.groups
+        return (self,) if self.ladder else ()
 
     @property
     def mostly_by(self) -> tuple[str, float] | None:
-        """Who made most of the judgements, and their share, where others judged too: how far others differ is hardly known."""
-        most = max(self.annotators, key=lambda one: one.judgements, default=None)
-        if most is None or not MOST * self.judgements < most.judgements < self.judgements:
+        """The name and share of an annotator who made most, but not all, of the annotations.
+
+        In that case little is known about how much other annotators differ.
+        """
+        top = max(self.annotators, key=lambda annotator: annotator.judgements, default=None)
+        if top is None or not MOST * self.judgements < top.judgements < self.judgements:
             return None
-        return most.name, most.judgements / self.judgements
+        return top.name, top.judgements / self.judgements
 
     def to_json(self) -> dict[str, Any]:
-        """As plain data; a figure that is not defined is null."""
+        """Convert to plain data. Undefined metrics become null."""
         from preftune.statistics import as_json  # slow to import
 
-        found: dict[str, Any] = as_json(asdict(self))
-        return found
+        data: dict[str, Any] = as_json(asdict(self))
+        return data
 
 
 def report(engine: Engine, task: str | None = None) -> ProjectReport:
-    """The report of a project, or of one of its tasks."""
-    judged, unused = counted(engine, task)
-    of_items = {one.item_id for one in judged}
-    checked, differ = defaultdict[str, list[float]](list), set[str]()
+    """Build the report of a project, or of one of its tasks."""
+    valid, unused = counted(engine, task)
+    item_ids = {annotation.item_id for annotation in valid}
+    gold_agreements = defaultdict[str, list[float]](list)
+    failing = set[str]()
+    is_selected = tasks.c.name == task if task else tasks.c.removed.is_(None)
     with engine.connect() as connection:
-        waiting = tuple(item for item in disputed(connection) if item in of_items)
-        asked = connection.execute(
-            select(tasks).where(tasks.c.name == task if task else tasks.c.removed.is_(None))
-        ).all()
+        waiting = tuple(item for item in disputed(connection) if item in item_ids)
+        task_rows = connection.execute(select(tasks).where(is_selected)).all()
+        task_ids = {row.id for row in task_rows}
         names = dict(connection.execute(select(persons.c.id, persons.c.name)).all())
         sizes = quiz_sizes(connection)
-        for (person, of_task), shares in standings(connection).items():
-            if of_task in {row.id for row in asked}:
-                checked[names[person]] += shares
-                differ |= {names[person]} if fails(shares, sizes[of_task]) else set()
-    votes = _by_scale(
-        [one for one in judged if not one.is_verdict],
-        {row.name: row.options.get("scale", 5) for row in asked if row.options.get("attributes")},
-    )
-    return replace(
-        report_of(votes, unused, checked, differ), disputes=Disputes(len(judged) - len(votes), len(waiting), waiting)
-    )
+        for (person, task_id), shares in standings(connection).items():
+            if task_id in task_ids:
+                gold_agreements[names[person]] += shares
+                if fails(shares, sizes[task_id]):
+                    failing.add(names[person])
+    scales = {row.name: row.options.get("scale", 5) for row in task_rows if row.options.get("attributes")}
+    votes = _by_scale([annotation for annotation in valid if not annotation.is_verdict], scales)
+    disputes = Disputes(len(valid) - len(votes), len(waiting), waiting)
+    return replace(report_of(votes, unused, gold_agreements, failing), disputes=disputes)
 
 
 def _by_scale(votes: Sequence[Judgement], scales: Mapping[str, int]) -> Sequence[Judgement]:
-    """The votes with the scale in the names of what was rated, where tasks have several: 4 of 5 points and 4 of 10 have no mean."""
+    """Append the scale to the attribute names if tasks use different scales: 4 of 5 and 4 of 10 cannot be averaged."""
     if len(set(scales.values())) < 2:
         return votes
-    named = lambda one: [
-        {f"{name} (1-{scales[one.task]})": value for name, value in scores.items()} for scores in one.value["scores"]
-    ]
-    return [one._replace(value={**one.value, "scores": named(one)}) if "scores" in one.value else one for one in votes]
+    renamed = []
+    for vote in votes:
+        if "scores" not in vote.value:
+            renamed.append(vote)
+            continue
+        all_scores = []
+        for scores in vote.value["scores"]:
+            all_scores.append({f"{name} (1-{scales[vote.task]})": value for name, value in scores.items()})
+        renamed.append(vote._replace(value={**vote.value, "scores": all_scores}))
+    return renamed
 
 
 def report_of(
@@ -191,152 +204,187 @@ def report_of(
     checked: Mapping[str, Sequence[float]] | None = None,
     differ: Set[str] = frozenset(),
 ) -> ProjectReport:
-    """The report of these votes; `checked` has each annotator's agreement with the researcher on gold items, `differ` those who
-    do not pass them.
+    """Build a report from votes.
+
+    `checked` has each annotator's agreement with the researcher on gold items, and `differ` the annotators who fail.
     """
-    fought = battles(votes)
-    compared = [{*one.models} - {None} for one in votes if one.kind in ("pair", "rank")]
-    judged = Counter(name for names in compared if len(names) > 1 for name in names)
-    apart = groups(fought)
-    said, asked, notes = _said(votes), questions(votes), []
-    if any(None in one.models for one in votes):
+    comparisons = battles(votes)
+    compared_models = [set(vote.models) - {None} for vote in votes if vote.kind in ("pair", "rank")]
+    votes_per_model = Counter(name for names in compared_models if len(names) > 1 for name in names)
+    components = groups(comparisons)
+    labels = _said(votes)
+    prompt_keys = questions(votes)
+    notes = []
+    if any(None in vote.models for vote in votes):
         notes.append(UNNAMED)
-    return ProjectReport(
-        **vars(_counted(ranking(fought), judged)),
+    result = ProjectReport(
+        **vars(_counted(ranking(comparisons), votes_per_model)),
         judgements=len(votes),
         unused=dict(unused),
         notes=tuple(notes),
         means=means(votes),
-        agreements=[_agreement(*key, shared, asked) for key, shared in said.items()],
-        contradictions=_contradictions(said),
+        agreements=[_agreement(*key, shared, prompt_keys) for key, shared in labels.items()],
+        contradictions=_contradictions(labels),
         annotators=_annotators(votes, checked or {}, differ),
-        groups=[_counted(ranking(one), judged) for one in apart] if len(apart) > 1 else (),
     )
+    if len(components) > 1:
+        return replace(result, groups=[_counted(ranking(component), votes_per_model) for component in components])
+    return result
 
 
-def _counted(found: Ranking, judged: Mapping[str | None, int]) -> Ranking:
-    """With how often each model was judged: a ranking of several is one judgement, however many pairs of them it compares."""
-    if found.ladder is None:
-        return found
-    ratings = [replace(one, judgements=judged[one.model]) for one in found.ladder.ratings]
-    return replace(found, ladder=replace(found.ladder, ratings=ratings))
+def _counted(model_ranking: Ranking, votes_per_model: Mapping[str | None, int]) -> Ranking:
+    """Set each model's number of annotations. A ranking is one annotation, however many pairs it implies."""
+    if model_ranking.ladder is None:
+        return model_ranking
+    ratings = [replace(rating, judgements=votes_per_model[rating.model]) for rating in model_ranking.ladder.ratings]
+    return replace(model_ranking, ladder=replace(model_ranking.ladder, ratings=ratings))
 
 
 def _said(votes: Sequence[Judgement]) -> Said:
-    """What two or more annotators said of the same."""
-    said: dict[tuple[str, str], dict[tuple[int, Hashable], dict[str, float]]] = defaultdict(lambda: defaultdict(dict))
-    for one in votes:
-        for about, attribute, part, value in measures(one.kind, one.value):
-            said[about, attribute][one.item_id, part][one.annotator] = value
-    shared = {key: {part: given for part, given in by_part.items() if len(given) > 1} for key, by_part in said.items()}
-    return {key: by_part for key, by_part in shared.items() if by_part}
+    """Collect the labels of the item parts that two or more annotators labeled."""
+    labels: dict[tuple[str, str], dict[tuple[int, Hashable], dict[str, float]]] = defaultdict(lambda: defaultdict(dict))
+    for vote in votes:
+        for measure, attribute, part, value in measures(vote.kind, vote.value):
+            labels[measure, attribute][vote.item_id, part][vote.annotator] = value
+    overlapping = {}
+    for key, by_part in labels.items():
+        shared = {part: by_annotator for part, by_annotator in by_part.items() if len(by_annotator) > 1}
+        if shared:
+            overlapping[key] = shared
+    return overlapping
 
 
-def _contradictions(said: Said) -> list[Contradictions]:
-    items: dict[tuple[str, str], set[int]] = defaultdict(set)
+def _contradictions(labels: Said) -> list[Contradictions]:
+    common: dict[tuple[str, str], set[int]] = defaultdict(set)
     contradicted: dict[tuple[str, str], set[int]] = defaultdict(set)
-    for (about, _), by_part in said.items():
-        if about in APART:
-            for (item, _), given in by_part.items():
-                for pair in combinations(sorted(given), 2):
-                    items[pair].add(item)
-                    if abs(given[pair[0]] - given[pair[1]]) >= APART[about]:
-                        contradicted[pair].add(item)
-    found = [
+    for (measure, _), by_part in labels.items():
+        if measure not in APART:
+            continue
+        for (item, _), by_annotator in by_part.items():
+            for first, second in combinations(sorted(by_annotator), 2):
+                common[first, second].add(item)
+                if abs(by_annotator[first] - by_annotator[second]) >= APART[measure]:
+                    contradicted[first, second].add(item)
+    rows = [
         Contradictions(*pair, len(shared), len(contradicted[pair]))
-        for pair, shared in items.items()
+        for pair, shared in common.items()
         if len(shared) >= SHARED
     ]
-    return sorted(found, key=lambda one: (-one.share, -one.items, one.first, one.second))[:50]
+    return sorted(rows, key=lambda row: (-row.share, -row.items, row.first, row.second))[:50]
 
 
 def _agreement(
-    about: str,
+    measure: str,
     attribute: str,
     shared: Mapping[tuple[int, Hashable], Mapping[str, float]],
-    asked: Mapping[int, Hashable],
+    prompt_keys: Mapping[int, Hashable],
     seed: int = 0,
 ) -> AnnotatorAgreement:
-    """Agreement on parts of items with their values by annotator, with a bootstrap interval over the questions that the items ask."""
-    names = {name: at for at, name in enumerate(sorted({name for given in shared.values() for name in given}))}
-    table = np.full((len(shared), len(names)), np.nan)
-    for row, given in enumerate(shared.values()):
-        for name, value in given.items():
-            table[row, names[name]] = value
-    if about == "preferences":
-        # Which response of an item is the first means nothing, so each item counts both ways.
-        values, both = item_coincidences(np.concatenate([table, 1 - table]))
-        each = (both[: len(table)] + both[len(table) :]).reshape(len(table), -1)
-        alphas_of = lambda sums: np.array([alpha_of(one.reshape(len(values), -1), values, "ordinal") for one in sums])
+    """Compute Krippendorff's alpha for one measure, with a bootstrap interval that is clustered by prompt."""
+    annotators = sorted({name for by_annotator in shared.values() for name in by_annotator})
+    columns = {name: column for column, name in enumerate(annotators)}
+    table = np.full((len(shared), len(columns)), np.nan)
+    for row, by_annotator in enumerate(shared.values()):
+        for name, value in by_annotator.items():
+            table[row, columns[name]] = value
+    compute_alphas: Callable[[Floats], Floats]
+    if measure == "preferences":
+        # The order of an item's responses is arbitrary, so each item counts in both orders.
+        values, coincidences = item_coincidences(np.concatenate([table, 1 - table]))
+        per_item = (coincidences[: len(table)] + coincidences[len(table) :]).reshape(len(table), -1)
+        compute_alphas = partial(_compute_ordinal_alphas, values)
     else:
-        each, alphas_of = item_moments(table), alpha_of_moments
-    numbers: dict[Hashable, int] = {}
-    question = [numbers.setdefault(asked[item], len(numbers)) for item, _ in shared]
-    by_question = np.zeros((len(numbers), each.shape[1]))
-    np.add.at(by_question, question, each)
-    (alpha,) = alphas_of(each.sum(0)[None])
-    low, high = _interval(alphas_of(_resampled(by_question, np.random.default_rng(seed))), len(numbers))
-    return AnnotatorAgreement(about, attribute, len(table), raw_agreement(table), float(alpha), low, high)
+        per_item = item_moments(table)
+        compute_alphas = alpha_of_moments
+    prompt_ids: dict[Hashable, int] = {}
+    prompt_of_row = [prompt_ids.setdefault(prompt_keys[item], len(prompt_ids)) for item, _ in shared]
+    per_prompt = np.zeros((len(prompt_ids), per_item.shape[1]))
+    np.add.at(per_prompt, prompt_of_row, per_item)
+    (alpha,) = compute_alphas(per_item.sum(0)[None])
+    low, high = _interval(compute_alphas(_resampled(per_prompt, np.random.default_rng(seed))), len(prompt_ids))
+    return AnnotatorAgreement(measure, attribute, len(table), raw_agreement(table), float(alpha), low, high)
 
 
-def _interval(resampled: Floats, questions: int) -> tuple[float, float]:
-    """The 95% interval; NaN where all resamples say the same, as with one question: they cannot show how questions differ."""
+def _compute_ordinal_alphas(values: Floats, coincidences: Floats) -> Floats:
+    """Compute the ordinal alpha of each row of `coincidences`, a flattened coincidence matrix over `values`."""
+    return np.array([alpha_of(row.reshape(len(values), -1), values, "ordinal") for row in coincidences])
+
+
+def _interval(resampled: Floats, prompt_count: int) -> tuple[float, float]:
+    """Return the 95% interval, or NaN if all resamples are equal (as with one prompt) and so show no variation."""
     from preftune.statistics import expanded_percentiles  # slow to import
 
     defined = resampled[np.isfinite(resampled)]
-    return (
-        expanded_percentiles(defined, questions, 0.95) if defined.size and np.ptp(defined) > 1e-9 else (np.nan, np.nan)
-    )
+    if defined.size and np.ptp(defined) > 1e-9:
+        return expanded_percentiles(defined, prompt_count, 0.95)
+    return np.nan, np.nan
 
 
-def _resampled(each: Floats, rng: np.random.Generator) -> Floats:
-    """[ROUNDS, columns] sums over questions that are drawn with replacement. Equal rows are drawn together: few differ."""
-    kinds, counts = np.unique(each, axis=0, return_counts=True)
-    sums: Floats = rng.multinomial(len(each), counts / len(each), size=ROUNDS) @ kinds
+def _resampled(per_prompt: Floats, rng: np.random.Generator) -> Floats:
+    """Return `[BOOTSTRAP_ROUNDS, columns]` sums of rows sampled with replacement.
+
+    Equal rows are sampled together, which is fast because few rows are distinct.
+    """
+    distinct_rows, counts = np.unique(per_prompt, axis=0, return_counts=True)
+    sums: Floats = rng.multinomial(len(per_prompt), counts / len(per_prompt), size=ROUNDS) @ distinct_rows
     return sums
 
 
 def _annotators(
-    votes: Sequence[Judgement], checked: Mapping[str, Sequence[float]], differ: Set[str]
+    votes: Sequence[Judgement], gold_agreements: Mapping[str, Sequence[float]], failing: Set[str]
 ) -> list[Annotator]:
-    agreed, paces = with_majority(votes), _paces(votes)
+    agreed = with_majority(votes)
+    relative_times = _paces(votes)
     reliability = reliabilities(agreed)
     by_name: dict[str, list[Judgement]] = defaultdict(list)
-    for one in votes:
-        by_name[one.annotator].append(one)
-    made = []
-    for name in by_name.keys() | checked.keys():
-        mine, flags = by_name.get(name, []), []
-        if name in differ:
+    for vote in votes:
+        by_name[vote.annotator].append(vote)
+    rows = []
+    for name in by_name.keys() | gold_agreements.keys():
+        their_votes = by_name.get(name, [])
+        flags = []
+        if name in failing:
             flags.append("often differs from the researcher")
-        if paces.get(name, 1.0) < 1 / 3:
+        if relative_times.get(name, 1.0) < 1 / 3:
             flags.append("much faster than the others")
         if len(agreed.get(name, ())) >= 10 and reliability[name] < 0.2:
             flags.append("rarely agrees with the others")
-        places = Counter(
-            one.shown.index(one.value["winner"]) for one in mine if one.shown and one.value.get("winner") is not None
-        )
-        if sum(places.values()) >= 20 and max(places.values()) > 0.85 * sum(places.values()):
+        if _has_position_bias(their_votes):
             flags.append("nearly always chooses the same side")
-        researcher = float(np.mean(checked[name])) if checked.get(name) else None
-        seconds = median(times) if (times := [one.seconds for one in mine if one.seconds]) else None
-        with_others = float(np.mean(agreed[name])) if agreed.get(name) else None
-        made.append(Annotator(name, len(mine), reliability[name], researcher, seconds, tuple(flags), with_others))
-    return sorted(made, key=lambda one: (-one.judgements, one.name))
+        researcher = _mean_or_none(gold_agreements.get(name, ()))
+        durations = [vote.seconds for vote in their_votes if vote.seconds]
+        seconds = median(durations) if durations else None
+        with_others = _mean_or_none(agreed.get(name, ()))
+        rows.append(
+            Annotator(name, len(their_votes), reliability[name], researcher, seconds, tuple(flags), with_others)
+        )
+    return sorted(rows, key=lambda row: (-row.judgements, row.name))
+
+
+def _has_position_bias(votes: Sequence[Judgement]) -> bool:
+    """Return whether an annotator's winners are nearly always in the same screen position."""
+    positions = Counter(
+        vote.shown.index(vote.value["winner"]) for vote in votes if vote.shown and vote.value.get("winner") is not None
+    )
+    return positions.total() >= 20 and max(positions.values()) > 0.85 * positions.total()
+
+
+def _mean_or_none(values: Sequence[float]) -> float | None:
+    return float(np.mean(values)) if values else None
 
 
 def _paces(votes: Sequence[Judgement]) -> dict[str, float]:
-    """By annotator: the time that they usually take, as a share of what people take in the same task."""
+    """Return each annotator's median duration, relative to the typical duration in the same task."""
     times: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-    for one in votes:
-        if one.seconds:
-            times[one.task][one.annotator].append(one.seconds)
-    usual = {task: median(map(median, by_name.values())) for task, by_name in times.items()}
-    shares: dict[str, list[float]] = defaultdict(list)
+    for vote in votes:
+        if vote.seconds:
+            times[vote.task][vote.annotator].append(vote.seconds)
+    typical = {task: median(map(median, by_name.values())) for task, by_name in times.items()}
+    ratios: dict[str, list[float]] = defaultdict(list)
     for task, by_name in times.items():
-        for name, taken in by_name.items():
-            shares[name] += [seconds / usual[task] for seconds in taken]
-    return {name: median(mine) for name, mine in shares.items()}
+        for name, durations in by_name.items():
+            ratios[name] += [seconds / typical[task] for seconds in durations]
+    return {name: median(values) for name, values in ratios.items()}
 
 
 @dataclass(frozen=True)
@@ -345,13 +393,13 @@ class Results:
 
     computed: float
     state: str
-    """Of the project when they were computed, as `state_of` gives it."""
+    """The project's `fingerprint_project` when the results were computed."""
     report: ProjectReport
     tasks: Mapping[int, ProjectReport]
 
 
 def state_of(engine: Engine) -> str:
-    """Changes whenever the results may change."""
+    """Return a hash that changes whenever the results may have changed."""
     with engine.connect() as connection:
         parts: list[object] = [
             __version__,
@@ -369,22 +417,26 @@ def state_of(engine: Engine) -> str:
 
 
 def stored(engine: Engine) -> Results | None:
-    """The results that were computed last; None where there are none, or another version of Preftune stored them."""
+    """Return the cached results, or None if there are none or an incompatible version of Preftune stored them."""
     text = setting(engine, NAME)
+    if text is None:
+        return None
     try:
-        return None if text is None else TypeAdapter(Results).validate_python(json.loads(text))
+        return TypeAdapter(Results).validate_python(json.loads(text))
     except ValidationError:
         return None
 
 
 def compute(engine: Engine) -> Results:
-    """Compute the results and keep them."""
+    """Compute the results and cache them in the project."""
     copy = snapshot(engine)
     with copy.connect() as connection:
-        found = connection.execute(
+        annotated_tasks = connection.execute(
             select(tasks.c.id, tasks.c.name).select_from(SAID).where(COUNTS).distinct().order_by(tasks.c.id)
         ).all()
-    by_task = {task: report(copy, name) for task, name in found} if len(found) > 1 else {}
+    by_task = {}
+    if len(annotated_tasks) > 1:
+        by_task = {task: report(copy, name) for task, name in annotated_tasks}
     results = Results(time.time(), state_of(copy), report(copy), by_task)
     if copy is not engine:
         copy.dispose()

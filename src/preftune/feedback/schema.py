@@ -1,6 +1,7 @@
-"""The tables of a feedback project. They change only through the migrations in `migrations/`.
+"""Database schema of a feedback project (SQLAlchemy tables). It changes only through the migrations in `migrations/`.
 
-Judgements are only ever added: an edit or an undo is a new row, and the newest row of an assignment counts.
+Annotations (the `judgements` table) are append-only: an edit or an undo adds a row, and the newest row of an assignment
+is the one that counts.
 """
 
 from __future__ import annotations
@@ -25,22 +26,22 @@ from sqlalchemy import (
 )
 
 VERSION = "0006"
-"""The newest migration."""
+"""Revision id of the latest migration."""
 
 
 class String(TypeDecorator[str]):
-    """Text without U+0000, which models do write and PostgreSQL does not take."""
+    """A string column that replaces U+0000, which models sometimes generate and PostgreSQL rejects."""
 
     impl: Any = sqlalchemy.String
     cache_ok = True
 
     def process_bind_param(self, value: str | None, dialect: Any) -> str | None:
-        """The text with a sign that can be seen in its place."""
+        """Replace U+0000 with the visible replacement character."""
         return value and value.replace("\0", "\ufffd")
 
 
 class Text(String):
-    """The same for long texts."""
+    """A text column of unlimited length that replaces U+0000."""
 
     impl = sqlalchemy.Text
     cache_ok = True
@@ -65,7 +66,7 @@ def _to(table: str, *, nullable: bool = False) -> Column[int]:
 
 
 settings = Table("settings", metadata, Column("name", String, primary_key=True), Column("value", Text, nullable=False))
-"""The project's secret key and other single values."""
+"""The project's secret key and other key-value settings."""
 
 persons = Table(
     "persons",
@@ -78,9 +79,9 @@ persons = Table(
     Column("language", String, nullable=False, server_default="en"),
     Column("disabled", Boolean, nullable=False, server_default="0"),
     Column("created", Float, nullable=False),
-    Column("invited_until", Float),  # when the invitation ends; null if it does not
-    Column("link", Integer),  # the open link by which they joined
-    Column("outside_id", String),  # what a crowd platform calls them
+    Column("invited_until", Float),  # when the invitation expires; null for never
+    Column("link", Integer),  # the join link that they used
+    Column("outside_id", String),  # their id on a crowdsourcing platform
 )
 
 sessions = Table(
@@ -98,10 +99,10 @@ tasks = Table(
     _id(),
     Column("name", String, nullable=False, unique=True),
     Column("kind", String, nullable=False),
-    Column("overlap", Integer, nullable=False),  # different annotators for each item
+    Column("overlap", Integer, nullable=False),  # number of distinct annotators per item
     Column("options", JSON, nullable=False),
     Column("created", Float, nullable=False),
-    Column("removed", Float),  # when an administrator deleted it; its judgements stay and do not count
+    Column("removed", Float),  # when an administrator deleted it; its annotations are kept but do not count
 )
 
 person_tasks = Table(
@@ -110,7 +111,7 @@ person_tasks = Table(
     Column("person", ForeignKey("persons.id"), primary_key=True),
     Column("task", ForeignKey("tasks.id"), primary_key=True),
 )
-"""Who does which task. Somebody without a row does all of them."""
+"""Which tasks each person works on. A person without a row works on all tasks."""
 
 admitted = Table(
     "admitted",
@@ -119,7 +120,7 @@ admitted = Table(
     Column("task", ForeignKey("tasks.id"), primary_key=True),
     Column("created", Float, nullable=False),
 )
-"""Who judges a task although they did not pass its test items."""
+"""People admitted to a task although they failed its gold (test) items."""
 
 guidelines = Table(
     "guidelines",
@@ -135,17 +136,19 @@ items = Table(
     metadata,
     _id(),
     _to("tasks"),
-    Column("digest", String, nullable=False),  # of prompt and responses: the same item is added once
+    Column("digest", String, nullable=False),  # hash of prompt and responses, for deduplication
     Column("prompt", JSON, nullable=False),
-    Column("done", Integer, nullable=False, server_default="0"),  # judgements that count
-    Column("gold", JSON(none_as_null=True)),  # a researcher's own answer
+    Column("done", Integer, nullable=False, server_default="0"),  # number of annotations that count
+    Column("gold", JSON(none_as_null=True)),  # the researcher's reference annotation
     Column("meta", JSON, nullable=False),
-    Column("removed", Float),  # as of a task
+    Column("removed", Float),  # soft deletion, as for tasks
     UniqueConstraint("task", "digest"),
     Index(None, "task", "done"),
 )
-WAITING, GOLD = and_(items.c.gold.is_(None), items.c.removed.is_(None)), items.c.gold.is_not(None)
-"""Items for annotators, and those by which a researcher tests them. With their indexes the next one is found at once."""
+WAITING = and_(items.c.gold.is_(None), items.c.removed.is_(None))
+"""Regular items to annotate. A partial index on this condition makes finding the next one fast."""
+GOLD = items.c.gold.is_not(None)
+"""Gold items, which a researcher uses to test annotators. They have a partial index too."""
 Index("ix_items_waiting", items.c.task, items.c.done, sqlite_where=WAITING, postgresql_where=WAITING)
 Index("ix_items_gold", items.c.task, sqlite_where=GOLD, postgresql_where=GOLD)
 
@@ -164,10 +167,10 @@ responses = Table(
 pictures = Table(
     "pictures",
     metadata,
-    Column("name", String, primary_key=True),  # the hash in `pictures/HASH.webp`, as texts name it
+    Column("name", String, primary_key=True),  # the hash in `pictures/HASH.webp`, which is how texts refer to it
     Column("content", LargeBinary, nullable=False),
 )
-"""What texts of prompts and responses show."""
+"""Images that prompts and responses refer to."""
 
 assignments = Table(
     "assignments",
@@ -175,15 +178,14 @@ assignments = Table(
     _id(),
     _to("items"),
     _to("persons"),
-    Column(
-        "shown", JSON, nullable=False
-    ),  # numbers of the responses in the order of the screen; empty where that is unknown
-    Column(
-        "state", String, nullable=False
-    ),  # open, done, late, kept, skipped or withdrawn; of an adjudicator: disputed or verdict
+    # Response numbers in display order; empty if unknown.
+    Column("shown", JSON, nullable=False),
+    # open, done, late, kept, skipped or withdrawn; for an adjudicator: disputed or verdict
+    Column("state", String, nullable=False),
     Column("expires", Float, nullable=False),
     Column("reason", String),  # why it was skipped
-    Column("chance", Float),  # with which the item was drawn, and from how many; null where items go out in their order
+    # The item's sampling probability and the size of the pool; null if items are assigned in order.
+    Column("chance", Float),
     Column("pool", Integer),
     UniqueConstraint("item", "person"),
     Index(None, "person", "state"),
@@ -194,10 +196,9 @@ judgements = Table(
     metadata,
     _id(),
     _to("assignments"),
-    Column(
-        "key", String, nullable=False, unique=True
-    ),  # chosen by the browser: a request that is sent twice counts once
-    Column("value", JSON(none_as_null=True)),  # null takes the judgement back
+    # Idempotency key chosen by the browser: a request that is sent twice counts once.
+    Column("key", String, nullable=False, unique=True),
+    Column("value", JSON(none_as_null=True)),  # null retracts the annotation
     Column("seconds", Float),
     _to("guidelines", nullable=True),
     Column("created", Float, nullable=False),
@@ -211,15 +212,15 @@ links = Table(
     _id(),
     Column("name", String, nullable=False),
     Column("token", String, nullable=False, unique=True),  # SHA-256 of the link's token
-    Column("tasks", JSON, nullable=False),  # ids of the tasks for who joins by it; empty for all
-    Column("places", Integer),  # how many may join
-    Column("wanted", Integer),  # judgements after which somebody is shown the code
-    Column("code", String),  # shows a crowd platform that somebody is done
+    Column("tasks", JSON, nullable=False),  # ids of the tasks given to people who join; empty for all tasks
+    Column("places", Integer),  # how many people may join
+    Column("wanted", Integer),  # number of annotations after which the completion code is shown
+    Column("code", String),  # completion code for a crowdsourcing platform
     Column("expires", Float),
     Column("closed", Float),
     Column("created", Float, nullable=False),
 )
-"""Links by which anybody who has them joins as an annotator."""
+"""Join links: anyone who has one can sign up as an annotator."""
 
 tokens = Table(
     "tokens",
@@ -232,7 +233,7 @@ tokens = Table(
     Column("used", Float),
     Column("revoked", Float),
 )
-"""With these, programs use the HTTP API as the person who made them."""
+"""API tokens: programs call the HTTP API as the person who created the token."""
 
 events = Table(
     "events",

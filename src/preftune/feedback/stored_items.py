@@ -1,4 +1,4 @@
-"""All items of a project: search them, see every vote on one, delete it, take it back, or ask more people."""
+"""Browse a project's items: search, view an item's votes, delete or restore it, or request more annotations."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from preftune.feedback.work import REPORTED
 from preftune.language import t
 
 State = Literal["open", "partly judged", "done", "disputed", "skipped", "reported", "test item", "deleted"]
-"""What an item can be looked for by. Somebody skipped or reported it, or a researcher tests annotators by it."""
+"""The states by which items can be filtered. A "test item" is a gold item, used to test annotators."""
 PAGE = 50
-"""Items on a page."""
+"""Items per page."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """An item in the list."""
+    """An item's row in a listing."""
 
     id: int
     prompt: str
@@ -45,16 +45,16 @@ class Vote:
 
     name: str
     state: str
-    """That of the assignment; `withdrawn` also where its annotator is."""
+    """The assignment's state; also `withdrawn` if the annotator has been withdrawn."""
     reason: str | None
     """Why they skipped it."""
     versions: Sequence[Row[Any]]
-    """Their judgements, the newest first; `value` is None where they took one back."""
+    """Their annotations, newest first. `value` is None for a retraction."""
 
 
 @dataclass(frozen=True, slots=True)
 class Whole:
-    """An item with all that was said of it."""
+    """An item with its responses and all votes."""
 
     item: Listed
     kind: str
@@ -75,9 +75,9 @@ def find(
     page: int = 1,
     only: Collection[int] | None = None,
 ) -> tuple[int, list[Listed]]:
-    """How many items there are of this kind, and those on a page. `disputed` are the items that have this state.
+    """Return the number of items that match the filters, and one page of them.
 
-    With `only` these items alone are looked at.
+    `disputed` lists the items in that state. `only` restricts the search to these items.
     """
     of_item = exists().where(assignments.c.item == items.c.id)
     states: dict[str, list[ColumnElement[bool]]] = {
@@ -88,56 +88,65 @@ def find(
         "skipped": [of_item.where(assignments.c.state == "skipped")],
         "test item": [items.c.gold.is_not(None)],
     }
-    among: list[ColumnElement[bool]] = [
-        tasks.c.removed.is_(None),
-        items.c.removed.is_not(None) if state == "deleted" else items.c.removed.is_(None),
-    ]
-    among += [items.c.id.in_(reported(engine))] if state == "reported" else states.get(state, [])
+    conditions: list[ColumnElement[bool]] = [tasks.c.removed.is_(None)]
+    if state == "deleted":
+        conditions.append(items.c.removed.is_not(None))
+    else:
+        conditions.append(items.c.removed.is_(None))
+    if state == "reported":
+        conditions.append(items.c.id.in_(reported(engine)))
+    conditions += states.get(state, [])
     if only is not None:
-        among.append(items.c.id.in_(only))
+        conditions.append(items.c.id.in_(only))
     if task is not None:
-        among.append(items.c.task == task)
+        conditions.append(items.c.task == task)
     if person is not None:
-        among.append(of_item.where(assignments.c.person == person, assignments.c.state != "open"))
-    if search := search.strip():
-        among.append(has_words(search))
-    readable = snapshot(engine) if search else engine  # texts take a while to search, and nobody should wait to judge
-    with readable.connect() as connection:
-        count = connection.scalar(select(func.count()).select_from(items.join(tasks)).where(*among)) or 0
-        query = select(items, tasks.c.name, tasks.c.overlap).join(tasks).where(*among).order_by(items.c.id)
+        conditions.append(of_item.where(assignments.c.person == person, assignments.c.state != "open"))
+    search = search.strip()
+    if search:
+        conditions.append(has_words(search))
+        engine = snapshot(engine)  # a text search is slow, and must not block annotators
+    with engine.connect() as connection:
+        count = connection.scalar(select(func.count()).select_from(items.join(tasks)).where(*conditions)) or 0
+        query = select(items, tasks.c.name, tasks.c.overlap).join(tasks).where(*conditions).order_by(items.c.id)
         rows = connection.execute(query.limit(PAGE).offset((page - 1) * PAGE))
         return count, [_listed(row) for row in rows]
 
 
 def reported(engine: Engine) -> set[int]:
-    """Items of which somebody says that something is wrong with them. Who judges one after all has taken that back."""
+    """Return the items that annotators reported as faulty. Annotating an item afterwards retracts the report."""
     skipped = (
         select(assignments.c.person, assignments.c.item)
         .select_from(ASSIGNED)
         .where(assignments.c.state == "skipped", PRESENT)
     )
     with engine.connect() as connection:
-        said = {
+        reports = {
             (row.person, row.details["item"])
             for row in connection.execute(select(events).where(events.c.what == REPORTED))
         }
-        return {row.item for row in connection.execute(skipped) if (row.person, row.item) in said} if said else set()
+        if not reports:
+            return set()
+        return {row.item for row in connection.execute(skipped) if (row.person, row.item) in reports}
 
 
 def won(engine: Engine, better: str, worse: str) -> set[int]:
-    """Items in which somebody preferred a response of the first model to one of the second."""
-    found = set()
-    for one in counted(snapshot(engine))[0]:
-        if not one.is_verdict and {better, worse} <= {*one.models}:
-            for first, second, outcome in preferences(one.kind, one.value):
-                pair = (one.models[first], one.models[second])
-                if (outcome > 0.5 and pair == (better, worse)) or (outcome < 0.5 and pair == (worse, better)):
-                    found.add(one.item_id)
-    return found
+    """Return the items in which an annotator preferred a response of model `better` to one of model `worse`."""
+    item_ids = set()
+    for annotation in counted(snapshot(engine))[0]:
+        if annotation.is_verdict or not {better, worse} <= set(annotation.models):
+            continue
+        for first, second, outcome in preferences(annotation.kind, annotation.value):
+            pair = (annotation.models[first], annotation.models[second])
+            wins_as_first = outcome > 0.5 and pair == (better, worse)
+            wins_as_second = outcome < 0.5 and pair == (worse, better)
+            if wins_as_first or wins_as_second:
+                item_ids.add(annotation.item_id)
+    return item_ids
 
 
 def judges(engine: Engine) -> list[tuple[int, str]]:
-    """Everybody who judged or skipped an item: number and name."""
+    """Return the id and name of everyone who has annotated or skipped an item."""
     ended = exists().where(assignments.c.person == persons.c.id, assignments.c.state != "open")
     with engine.connect() as connection:
         rows = connection.execute(select(persons.c.id, persons.c.name).where(ended).order_by(persons.c.name))
@@ -145,43 +154,40 @@ def judges(engine: Engine) -> list[tuple[int, str]]:
 
 
 def _listed(row: Any) -> Listed:
-    text = (
-        row.prompt
-        if isinstance(row.prompt, str)
-        else next((t["content"] for t in reversed(row.prompt) if t["role"] == "user"), "")
-    )
+    text = row.prompt
+    if not isinstance(text, str):
+        text = next((turn["content"] for turn in reversed(row.prompt) if turn["role"] == "user"), "")
     return Listed(row.id, text, row.name, row.done, row.overlap, row.removed is not None, row.gold is not None)
 
 
 def whole(engine: Engine, item: int) -> Whole:
-    """One item with every vote. Raises UserError where there is none."""
+    """Load an item with all its votes. Raises UserError if it does not exist."""
     query = select(items, tasks.c.name, tasks.c.overlap, tasks.c.kind).join(tasks).where(items.c.id == item)
     people = select(assignments, persons.c.name, persons.c.disabled).join(persons)
-    said = select(judgements, SAID_AT).join(assignments).where(assignments.c.item == item)
+    history = select(judgements, SAID_AT).join(assignments).where(assignments.c.item == item)
     with engine.connect() as connection:
         row = connection.execute(query).first()
         if row is None:
             raise UserError("there is no such question", where=t("item {item}", item))
-        given = connection.execute(select(responses).where(responses.c.item == item).order_by(responses.c.number)).all()
+        response_rows = connection.execute(
+            select(responses).where(responses.c.item == item).order_by(responses.c.number)
+        ).all()
         versions: dict[int, list[Row[Any]]] = defaultdict(list)
-        for one in connection.execute(said.order_by(judgements.c.id.desc())):
-            versions[one.assignment].append(one)
-        votes = [
-            Vote(
-                one.name,
-                "withdrawn" if one.disabled and one.state in JUDGED else one.state,
-                one.reason,
-                versions[one.id],
-            )
-            for one in connection.execute(people.where(assignments.c.item == item).order_by(assignments.c.id))
-        ]
-    return Whole(
-        _listed(row), row.kind, row.prompt, [one.text for one in given], [one.model for one in given], row.gold, votes
-    )
+        for version in connection.execute(history.order_by(judgements.c.id.desc())):
+            versions[version.assignment].append(version)
+        votes = []
+        for assignment in connection.execute(people.where(assignments.c.item == item).order_by(assignments.c.id)):
+            state = assignment.state
+            if assignment.disabled and state in JUDGED:
+                state = "withdrawn"
+            votes.append(Vote(assignment.name, state, assignment.reason, versions[assignment.id]))
+    texts = [response.text for response in response_rows]
+    models = [response.model for response in response_rows]
+    return Whole(_listed(row), row.kind, row.prompt, texts, models, row.gold, votes)
 
 
 def set_removed(engine: Engine, item: int, removed: bool, by: int | None) -> None:
-    """Delete an item, or take it back. Raises UserError where there is none."""
+    """Delete or restore an item. Raises UserError if it does not exist."""
     with exclusive(engine) as connection:
         changed = update(items).where(items.c.id == item).values(removed=time.time() if removed else None)
         if connection.scalar(changed.returning(items.c.id)) is None:
@@ -190,9 +196,9 @@ def set_removed(engine: Engine, item: int, removed: bool, by: int | None) -> Non
 
 
 def ask_more(engine: Engine, item: int, by: int | None) -> None:
-    """Give an item out again to as many further people as its task asks. What was said of it counts as before.
+    """Reopen an item for another `overlap` annotators. Its existing annotations still count.
 
-    Raises UserError where there is no such item, or a researcher tests annotators by it.
+    Raises UserError if the item does not exist or is a gold item.
     """
     with exclusive(engine) as connection:
         changed = update(items).where(items.c.id == item, items.c.gold.is_(None)).values(done=0)
@@ -206,10 +212,10 @@ def ask_more(engine: Engine, item: int, by: int | None) -> None:
 
 
 def judged_items(engine: Engine, person: int, search: str = "", page: int = 1) -> tuple[list[Any], int]:
-    """A page of what somebody judged, the newest first, and how many there are in all.
+    """Return one page of the items that a person has annotated, newest first, and their total number.
 
-    `search` is looked for in prompts, responses and comments. A row has the assignment's `id`, `kind`, `prompt`, `shown`, and the newest
-    `value` and `comment`.
+    `search` is matched against prompts, responses and comments. Each row has the assignment's `id`, `kind`, `prompt`
+    and `shown`, and the newest `value` and `comment`.
     """
     query = (
         select(

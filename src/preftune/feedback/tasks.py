@@ -1,6 +1,6 @@
-"""The tasks of a project: made of records, changed, deleted and brought back, as a whole or what was added to them at once.
+"""Annotation task management: build tasks from records, change their settings, delete and restore tasks and uploads.
 
-What is deleted keeps its judgements, which do not count.
+Deletion is soft: the annotations are kept but do not count.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from preftune.language import t
 
 ADDED = "added items"
 KEY = "upload"
-"""In the `meta` of an item: with which others it was added."""
+"""Key in an item's `meta` that identifies the upload in which it was added."""
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A task with its settings and how much is in it."""
+    """A task with its settings and its numbers of items and annotations."""
 
     id: int
     name: str
@@ -50,14 +50,14 @@ class Task:
 
 
 def all_tasks(engine: Engine, only: int | None = None) -> list[Task]:
-    """Every task, also those that were deleted; `only` the one with this number."""
-    count = (
+    """Return all tasks, including deleted ones, or just the task with the id `only`."""
+    item_count = (
         select(func.count())
         .where(items.c.task == tasks.c.id, items.c.removed.is_(None))
         .correlate(tasks)
         .scalar_subquery()
     )
-    judged = (
+    annotation_count = (
         select(func.count())
         .select_from(assignments.join(items, items.c.id == assignments.c.item))
         .where(items.c.task == tasks.c.id, items.c.removed.is_(None), assignments.c.state.in_(JUDGED))
@@ -65,10 +65,15 @@ def all_tasks(engine: Engine, only: int | None = None) -> list[Task]:
         .scalar_subquery()
     )
     newest = select(func.max(guidelines.c.id)).where(guidelines.c.task == tasks.c.id).correlate(tasks).scalar_subquery()
-    query = select(tasks, count.label("items"), judged.label("judgements"), guidelines.c.text.label("guideline"))
-    query = query.join(guidelines, and_(guidelines.c.task == tasks.c.id, guidelines.c.id == newest)).order_by(
-        tasks.c.id
+    query = (
+        select(
+            tasks, item_count.label("items"), annotation_count.label("judgements"), guidelines.c.text.label("guideline")
+        )
+        .join(guidelines, and_(guidelines.c.task == tasks.c.id, guidelines.c.id == newest))
+        .order_by(tasks.c.id)
     )
+    if only is not None:
+        query = query.where(tasks.c.id == only)
     with engine.connect() as connection:
         return [
             Task(
@@ -82,12 +87,12 @@ def all_tasks(engine: Engine, only: int | None = None) -> list[Task]:
                 row.judgements,
                 row.removed,
             )
-            for row in connection.execute(query if only is None else query.where(tasks.c.id == only))
+            for row in connection.execute(query)
         ]
 
 
 def set_removed(engine: Engine, task: int, removed: bool, by: int | None) -> None:
-    """Delete a task, or bring it back. Its judgements stay, and do not count while it is deleted."""
+    """Delete or restore a task. Its annotations are kept, and do not count while it is deleted."""
     with exclusive(engine) as connection:
         connection.execute(update(tasks).where(tasks.c.id == task).values(removed=time.time() if removed else None))
         log(connection, by, "deleted a task" if removed else "brought a task back", {"task": task})
@@ -95,8 +100,10 @@ def set_removed(engine: Engine, task: int, removed: bool, by: int | None) -> Non
 
 @dataclass(frozen=True, slots=True)
 class Added:
-    """What `extend` did: items that are new, that were there already, and that were left out as all their answers are equal; and the task's
-    settings as they are now.
+    """The result of `extend_task`.
+
+    It counts the items that are new, that already existed (`known`) and that were dropped because all their responses
+    are identical (`equal`), and has the task's current overlap.
     """
 
     task: int
@@ -105,7 +112,7 @@ class Added:
     equal: int
     overlap: int
     changed: tuple[str, ...]
-    """Settings of a task that existed, in words."""
+    """Readable names of the settings that changed, if the task already existed."""
 
 
 def extend(
@@ -121,71 +128,81 @@ def extend(
     by: int | None = None,
     reading: Mapping[str, Any] | None = None,
 ) -> Added:
-    """Add items to the task of this name, which is created where there is none. The settings of one that exists are changed, except those
-    that are None. `source` says where the items are from, `by` who adds them, and `reading` what the columns were taken for.
+    """Add items to the task with this name, creating the task if necessary.
 
-    Raises UserError where something is wrong; then nothing is added or changed.
+    The settings of an existing task are updated, except those that are None. `source` is where the items come from,
+    `by` is who adds them, and `reading` is the column mapping that was used.
+
+    Raises UserError on invalid input, in which case nothing is added or changed.
     """
     key = secrets.token_hex(6)
-    wanted, equal = without_equal(new_items, kind)
-    marked = (item._replace(meta={**item.meta, KEY: key}) for item in wanted)
+    kept, equal = without_equal(new_items, kind)
+    tagged = (item._replace(meta={**item.meta, KEY: key}) for item in kept)
     check_options(kind, options or {})
     with exclusive(engine) as connection:
         task, is_new = insert_task(connection, name, kind, overlap or 1, options or {}, guideline or "")
-        changed = () if is_new else tuple(_change(connection, task, overlap, options or {}, guideline))
-        there = set(connection.scalars(select(items.c.digest).where(items.c.task == task)))
-        new, known = insert_items(connection, task, (as_there(item, there) for item in marked))
+        changed: tuple[str, ...] = ()
+        if not is_new:
+            changed = tuple(_change(connection, task, overlap, options or {}, guideline))
+        digests = set(connection.scalars(select(items.c.digest).where(items.c.task == task)))
+        new, known = insert_items(connection, task, (as_there(item, digests) for item in tagged))
         record(connection, task, key, new, source, by, reading)
-        return Added(
-            task,
-            new,
-            known,
-            equal,
-            connection.scalars(select(tasks.c.overlap).where(tasks.c.id == task)).one(),
-            changed,
-        )
+        current_overlap = connection.scalars(select(tasks.c.overlap).where(tasks.c.id == task)).one()
+        return Added(task, new, known, equal, current_overlap, changed)
 
 
 def without_equal(new_items: Iterable[Item], kind: str) -> tuple[list[Item], int]:
-    """The items without those that ask people to choose between equal answers, and how many these are."""
-    found = list(new_items)
-    wanted = [
-        item for item in found if len(item.responses) < 2 or not are_equal(kind, [text for text, _ in item.responses])
-    ]
-    return wanted, len(found) - len(wanted)
+    """Drop comparisons of identical responses. Return the remaining items and the number dropped."""
+    kept = []
+    dropped = 0
+    for item in new_items:
+        if len(item.responses) >= 2 and are_equal(kind, [text for text, _ in item.responses]):
+            dropped += 1
+        else:
+            kept.append(item)
+    return kept, dropped
 
 
 def count_new(engine: Engine, new_items: Iterable[Item], task: int | None = None) -> int:
-    """How many questions a task would get by these items; without a number, a new task."""
+    """Return how many of these items would be new to a task. Without `task`, count for a new task."""
     with engine.connect() as connection:
-        here = items.c.removed.is_(None) | items.c.id.in_(deleted_alone(connection))
-        there = set(connection.scalars(select(items.c.digest).where(items.c.task == task, here)))
-    known = {*there}
-    return len({digest(as_there(one, known)) for one in new_items} - there)
+        is_duplicate = items.c.removed.is_(None) | items.c.id.in_(deleted_alone(connection))
+        existing = set(connection.scalars(select(items.c.digest).where(items.c.task == task, is_duplicate)))
+    seen = set(existing)
+    return len({digest(as_there(item, seen)) for item in new_items} - existing)
 
 
 def task_with(engine: Engine, new_items: Sequence[Item], kind: str) -> tuple[int, str, int] | None:
-    """The task of this kind that has most of the items already: its number, its name, and how many it has. None if no task has any."""
-    turned = (item._replace(responses=item.responses[::-1]) for item in new_items if len(item.responses) == 2)
-    same = (items.c.digest.in_({digest(item) for item in (*new_items, *turned)}), items.c.removed.is_(None))
+    """Find the task of this kind that already has most of these items.
+
+    Return its id, its name and how many of the items it has, or None if no task has any.
+    """
+    swapped = (item._replace(responses=item.responses[::-1]) for item in new_items if len(item.responses) == 2)
+    digests = {digest(item) for item in (*new_items, *swapped)}
     count = func.count()
-    found = (
+    query = (
         select(tasks.c.id, tasks.c.name, count)
         .join(items)
-        .where(*same, tasks.c.kind == kind, tasks.c.removed.is_(None))
+        .where(items.c.digest.in_(digests), items.c.removed.is_(None), tasks.c.kind == kind, tasks.c.removed.is_(None))
+        .group_by(tasks.c.id, tasks.c.name)
+        .order_by(count.desc(), tasks.c.id)
+        .limit(1)
     )
     with engine.connect() as connection:
-        row = connection.execute(
-            found.group_by(tasks.c.id, tasks.c.name).order_by(count.desc(), tasks.c.id).limit(1)
-        ).first()
-    return None if row is None else (row.id, row.name, row[2])
+        row = connection.execute(query).first()
+    if row is None:
+        return None
+    return row.id, row.name, row[2]
 
 
 def as_there(item: Item, there: set[str]) -> Item:
-    """A pair in the order in which the task has it: files that are given in another order are no new work. `there` gets its digest."""
-    turned = item._replace(responses=item.responses[::-1])
-    if len(item.responses) == 2 and digest(item) not in there and digest(turned) in there:
-        item = turned
+    """Swap a pair's responses if the digests in `there` have it in the other order, and add its digest to `there`.
+
+    This way, uploading the same files in a different order creates no new work.
+    """
+    swapped = item._replace(responses=item.responses[::-1])
+    if len(item.responses) == 2 and digest(item) not in there and digest(swapped) in there:
+        item = swapped
     there.add(digest(item))
     return item
 
@@ -193,7 +210,7 @@ def as_there(item: Item, there: set[str]) -> Item:
 def _change(
     connection: Connection, task: int, overlap: int | None, options: Mapping[str, Any], guideline: str | None
 ) -> Iterator[str]:
-    """Change the settings of a task, and say which."""
+    """Update the settings of a task, and yield the name of each one that changed."""
     row = connection.execute(select(tasks).where(tasks.c.id == task)).one()
     of_task = update(tasks).where(tasks.c.id == task)
     changed = {
@@ -221,71 +238,77 @@ def _change(
 
 
 def _is_free(option: str, value: Any, before: Mapping[str, Any]) -> bool:
-    """Whether earlier judgements mean the same after this change."""
+    """Return whether existing annotations keep their meaning when an option is set to `value`."""
     if option in ("attributes", "scale"):
         return not before.get("attributes")  # nobody was asked to rate anything
-    return option in ("strength", "comments", "labels", "informative") or (
-        option == "categories" and {*before[option]} <= {*value}
-    )
+    if option == "categories":
+        return set(before[option]) <= set(value)
+    return option in ("strength", "comments", "labels", "informative")
 
 
 def _is_begun(connection: Connection, task: int) -> bool:
-    """Whether somebody has judged an item of the task."""
-    judged = select(judgements.c.id).select_from(SAID).where(items.c.task == task)
-    return connection.scalar(judged.limit(1)) is not None
+    """Return whether any item of the task has been annotated."""
+    query = select(judgements.c.id).select_from(SAID).where(items.c.task == task)
+    return connection.scalar(query.limit(1)) is not None
 
 
 def merged(examples: Iterable[Example]) -> list[Example]:
-    """Records of the same prompt as one record with all their responses, so that files sampled from several models can be compared."""
+    """Merge records with the same prompt into one record, so that samples from several models can be compared."""
     by_prompt: dict[Any, list[Example]] = {}
     for example in examples:
         by_prompt.setdefault(example.prompt, []).append(example)
-    return [
-        replace(same[0], responses=tuple(one for example in same for one in example.responses))
-        for same in by_prompt.values()
-    ]
+    records = []
+    for group in by_prompt.values():
+        all_responses = tuple(response for example in group for response in example.responses)
+        records.append(replace(group[0], responses=all_responses))
+    return records
 
 
 def together(examples: Sequence[Example], kind: str) -> list[Example]:
-    """The records as they are judged: rows with one response each, as of several models, are compared where they have the same prompt."""
-    single = all(len(one.responses) == 1 for one in examples)
-    if kind not in ("pair", "rank") or not single:
+    """Merge records by prompt if the task compares responses and each record has only one (say, one per model)."""
+    has_single_responses = all(len(example.responses) == 1 for example in examples)
+    if kind not in ("pair", "rank") or not has_single_responses:
         return list(examples)
     return merged(examples)
 
 
 def items_of(examples: Iterable[Example], kind: str) -> Iterator[Item]:
-    """The items of a task: where it takes fewer responses than a record has, each selection of them is an item of its own.
+    """Convert records to the items of a task.
 
-    Where a record has responses of several models, each pair is of two different models.
+    If a record has more responses than the task takes, each combination of them becomes an item. If its responses come
+    from several models, only pairs of two different models are kept.
     """
-    most = kind_of(kind).responses[1]
+    max_responses = kind_of(kind).responses[1]
     for example in examples:
         prompt = shown(example)
-        several = combinations(example.responses, most) if len(example.responses) > most else [example.responses]
-        only_different = kind == "pair" and len({model_of(one) for one in example.responses}) > 1
-        for chosen in several:
-            if not only_different or model_of(chosen[0]) != model_of(chosen[1]):
-                meta: dict[str, Any] = {"record": example.id} if example.id else {}
-                meta |= {"cut": cut} if (cut := [n for n, one in enumerate(chosen) if not one.finished]) else {}
-                yield Item(prompt, [(one.text, model_of(one)) for one in chosen], meta)
+        needs_two_models = kind == "pair" and len({model_of(response) for response in example.responses}) > 1
+        for subset in combinations(example.responses, min(len(example.responses), max_responses)):
+            if needs_two_models and model_of(subset[0]) == model_of(subset[1]):
+                continue
+            meta: dict[str, Any] = {}
+            if example.id:
+                meta["record"] = example.id
+            truncated = [number for number, response in enumerate(subset) if not response.finished]
+            if truncated:
+                meta["cut"] = truncated
+            yield Item(prompt, [(response.text, model_of(response)) for response in subset], meta)
 
 
 @dataclass(frozen=True, slots=True)
 class Addition:
-    """Items that came together."""
+    """A batch of items that were added to a task together."""
 
     key: str
     source: str
-    """The files, or what else the items are from."""
+    """The file names, or another description of where the items come from."""
     time: float
     items: int
     judgements: int
-    """Those that count, or would count."""
+    """Number of annotations that count, or would count if the batch were not deleted."""
     removed: float | None
-    """When they were taken back."""
+    """When the batch was deleted."""
     reading: Mapping[str, Any]
-    """What the columns of the files were taken for: the next file of the same kind is read so, too."""
+    """The column mapping, which is reused for the next file with the same layout."""
 
 
 def record(
@@ -297,14 +320,17 @@ def record(
     by: int | None,
     reading: Mapping[str, Any] | None = None,
 ) -> None:
-    """Remember that items were added; `key` stands in their `meta`."""
-    if count:
-        read_as = {"reading": dict(reading)} if reading else {}
-        log(connection, by, ADDED, {"task": task, "key": key, "items": count, "source": source, **read_as})
+    """Write a batch of added items to the audit log. The items have `key` in their `meta`."""
+    if not count:
+        return
+    details = {"task": task, "key": key, "items": count, "source": source}
+    if reading:
+        details["reading"] = dict(reading)
+    log(connection, by, ADDED, details)
 
 
 def additions(engine: Engine, task: int) -> list[Addition]:
-    """What was added to a task, the newest first."""
+    """Return the batches that were added to a task, newest first."""
     judged = (
         select(func.count()).where(assignments.c.item == items.c.id, assignments.c.state.in_(JUDGED)).scalar_subquery()
     )
@@ -313,62 +339,62 @@ def additions(engine: Engine, task: int) -> list[Addition]:
     with engine.connect() as connection:
         counts = {row[0]: row for row in connection.execute(of_task.where(items.c.task == task).group_by(key))}
         logged = connection.execute(select(events).where(events.c.what == ADDED).order_by(events.c.id.desc())).all()
-    found = []
+    batches = []
     for event in logged:
         if event.details.get("task") == task and event.details["key"] in counts:
-            _, count, judgements, gone, removed = counts[event.details["key"]]
-            found.append(
+            _, count, annotation_count, removed_count, removed_at = counts[event.details["key"]]
+            batches.append(
                 Addition(
                     event.details["key"],
                     event.details["source"],
                     event.created,
                     count,
-                    judgements,
-                    removed if gone == count else None,
+                    annotation_count,
+                    removed_at if removed_count == count else None,
                     event.details.get("reading", {}),
                 )
             )
-    return found
+    return batches
 
 
 def take_back(engine: Engine, task: int, key: str, by: int | None) -> bool:
-    """Delete what was added, and the task if nothing else is in it. Returns whether the task is still there."""
+    """Delete a batch of items, and the task too if it is then empty. Return whether the task still exists."""
     now = time.time()
-    there = and_(items.c.task == task, items.c.removed.is_(None))
+    is_live = and_(items.c.task == task, items.c.removed.is_(None))
     with exclusive(engine) as connection:
-        connection.execute(update(items).where(there, items.c.meta[KEY].as_string() == key).values(removed=now))
+        connection.execute(update(items).where(is_live, items.c.meta[KEY].as_string() == key).values(removed=now))
         log(connection, by, "took items back", {"task": task, "key": key})
-        if connection.scalar(select(items.c.id).where(there).limit(1)) is not None:
+        if connection.scalar(select(items.c.id).where(is_live).limit(1)) is not None:
             return True
         connection.execute(update(tasks).where(tasks.c.id == task, tasks.c.removed.is_(None)).values(removed=now))
         return False
 
 
 def bring_back(engine: Engine, task: int, key: str, by: int | None) -> None:
-    """Undo `take_back`: items that were deleted before it stay deleted."""
-    mine: Any = and_(items.c.task == task, items.c.meta[KEY].as_string() == key)
+    """Undo `delete_batch`. Items that had been deleted earlier stay deleted."""
+    in_batch: Any = and_(items.c.task == task, items.c.meta[KEY].as_string() == key)
     with exclusive(engine) as connection:
-        last = connection.scalar(select(func.max(items.c.removed)).where(mine))
-        connection.execute(update(items).where(mine, items.c.removed == last).values(removed=None))
+        removed_at = connection.scalar(select(func.max(items.c.removed)).where(in_batch))
+        connection.execute(update(items).where(in_batch, items.c.removed == removed_at).values(removed=None))
         connection.execute(update(tasks).where(tasks.c.id == task).values(removed=None))
         log(connection, by, "brought items back", {"task": task, "key": key})
 
 
-# --- a corrected file ---------------------------------------------------------------------------------------------------------------------
+# --- Uploads of a corrected file ---
 
 
 def corrected_items(engine: Engine, task: int, key: str) -> dict[int, int]:
-    """The older items that the addition `key` corrects, each with the one that takes its place.
+    """Map each older item that the batch `key` corrects to its replacement.
 
-    That one asks the same with another answer of the same models, or gives the same answers to another question. Where that fits several
-    items, nothing is said to be a correction.
+    A replacement has the same prompt and models with different responses, or the same responses with a different
+    prompt. Ambiguous matches are not treated as corrections.
     """
     with snapshot(engine).connect() as connection:
         return _corrected(connection, task, key)
 
 
 def replace_corrected(engine: Engine, task: int, key: str, by: int | None) -> int:
-    """Delete these items, and return how many there were. Each can be taken back."""
+    """Delete the items that the batch `key` corrects, and return their number. Each can be restored individually."""
     with exclusive(engine) as connection:
         old = _corrected(connection, task, key)
         connection.execute(update(items).where(items.c.id.in_(old)).values(removed=time.time()))
@@ -379,14 +405,21 @@ def replace_corrected(engine: Engine, task: int, key: str, by: int | None) -> in
 
 def _corrected(connection: Connection, task: int, key: str) -> dict[int, int]:
     live = (items.c.task == task, items.c.removed.is_(None), items.c.gold.is_(None))
-    texts, models = defaultdict[int, list[str]](list), defaultdict[int, list[str]](list)
+    texts: dict[int, list[str]] = defaultdict(list)
+    models: dict[int, list[str]] = defaultdict(list)
     for row in connection.execute(select(responses).join(items).where(*live).order_by(responses.c.number)):
         texts[row.item].append(row.text)
         models[row.item].append(row.model or "")
-    new, old = defaultdict[Hashable, list[int]](list), defaultdict[Hashable, list[int]](list)
+    new: dict[Hashable, list[int]] = defaultdict(list)
+    old: dict[Hashable, list[int]] = defaultdict(list)
     for row in connection.execute(select(items.c.id, items.c.prompt, items.c.meta).where(*live)):
-        among = new if row.meta.get(KEY) == key else old
-        among["question", key_of(row.prompt), *sorted(models[row.id])].append(row.id)
+        index = new if row.meta.get(KEY) == key else old
+        index["question", key_of(row.prompt), *sorted(models[row.id])].append(row.id)
         if texts[row.id]:
-            among["answers", *sorted(texts[row.id])].append(row.id)
-    return dict(sorted((old[same][0], new[same][0]) for same in new if len(new[same]) == len(old.get(same, ())) == 1))
+            index["answers", *sorted(texts[row.id])].append(row.id)
+    replacements = []
+    for signature, new_ids in new.items():
+        old_ids = old.get(signature, [])
+        if len(new_ids) == len(old_ids) == 1:
+            replacements.append((old_ids[0], new_ids[0]))
+    return dict(sorted(replacements))

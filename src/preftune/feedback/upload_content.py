@@ -1,9 +1,9 @@
-"""What is in the files of an upload: columns, records and judgements, as `preftune feedback add` and `import` read them."""
+"""Parse and preview an upload: its columns, records and annotations, as `preftune feedback add` and `import` do."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import chain
@@ -35,15 +35,17 @@ from preftune.feedback.tasks import items_of, together
 from preftune.feedback.uploads import Upload, readable
 
 IMPORT = "import"
-"""Beside the kinds of tasks: take the judgements that are in the files."""
+"""A choice alongside the task kinds: import the annotations that the files contain."""
 _PLACES = 5
-_SHOWN, _FROM_MIDDLE = 5, 2
-"""Rows that people see: the first ones with the heading, and those from the middle."""
+_SHOWN = 5
+"""Number of leading rows in the preview, including the header."""
+_FROM_MIDDLE = 2
+"""Number of preview rows from the middle of the file."""
 _WITH_SETTINGS = "Correct it, or for another tool's export upload its settings too (config.xml, config.yaml)."
 
 
 class LeftOut(NamedTuple):
-    """Rows that cannot be used: why, how many, and where the first ones stand."""
+    """Rows that cannot be used: the reason, their number, and the locations of the first few."""
 
     reason: str
     rows: int
@@ -51,167 +53,196 @@ class LeftOut(NamedTuple):
 
 
 class ShownRow(NamedTuple):
-    """A row as it is in the file."""
+    """A preview row, as it is in the file."""
 
     line: str
     cells: Sequence[Any]
     place: str
-    """`above` the names of the columns, the `heading` itself, one of the `first` rows below it, or from the `middle`."""
+    """`above` the header, the `heading` itself, one of the `first` rows below it, or from the `middle`."""
 
 
 @dataclass(frozen=True)
 class RowsRead:
-    """What the rows are: records, and judgements where there are some."""
+    """Parsed rows: the records, and the annotations if there are any."""
 
     examples: tuple[Example, ...]
     judged: tuple[Judgement, ...]
     left_out: tuple[LeftOut, ...]
     used: Mapping[str, str]
-    """The columns with the fields that they were taken for."""
+    """The field that each column was mapped to."""
     notes: tuple[str, ...]
     read_as: Mapping[str, ReadAs]
-    """How each file was read, for the next time."""
+    """How each file was read, so that it can be read the same way again."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class UploadContent(RowsRead):
-    """The same of an upload, with what people see of it to check and change how it was read."""
+    """A parsed upload, with the preview that lets the user check and change how it was read."""
 
     rows: tuple[ShownRow, ...]
-    """Some rows: the first ones, and from the middle."""
+    """The preview: the first rows, and some from the middle."""
     count: int
-    """All rows that were looked at."""
+    """Number of rows that were parsed."""
     more: int
-    """Rows behind them, where only the first ones were looked at."""
+    """Number of remaining rows, if only the first ones were parsed."""
     roles: Roles
     is_table: bool
-    """Whether the roles can be changed: data with lists and objects say themselves what they are."""
+    """Whether the column roles can be changed. Data with lists and objects is self-describing."""
     asks: tuple[Ask, ...]
     heading: int | None
-    """The line with the names of the columns, 0 where no line has them; None for files in which each value has its name."""
+    """The header's line number; 0 for a table without a header, None for files in which every value has a key."""
 
     @property
     def reading(self) -> dict[str, Any]:
-        """How a table was read, as a task remembers it: `columns` are those that `--columns` takes."""
+        """The column mapping that a task remembers. `columns` has the format of `--columns`."""
+        if not self.is_table:
+            return {}
         unused = [column for column, role in self.roles.items() if not role]
-        return {"heading": self.heading, "columns": fields_of(self.roles), "unused": unused} if self.is_table else {}
+        return {"heading": self.heading, "columns": fields_of(self.roles), "unused": unused}
 
     @property
     def kinds(self) -> list[str]:
-        """What can be done with it, the likeliest first."""
-        sizes = Counter(len(one.responses) for one in together(self.examples, "pair"))
-        usual = sizes.most_common(1)[0][0] if sizes else -1
-        likely = [IMPORT] * bool(self.judged) + [{-1: "", 0: "write", 1: "rate", 2: "pair"}.get(usual, "rank")]
-        shows = any(is_picture(response.text) for one in self.examples for response in one.responses)
-        possible = [
-            name for name, kind in KINDS.items() if kind.responses[0] <= usual and not (shows and name in OF_TEXT)
-        ]
-        return [name for name in dict.fromkeys((*likely, *possible)) if name]
+        """The task kinds that fit this data, most likely first."""
+        kinds = []
+        if self.judged:
+            kinds.append(IMPORT)
+        sizes = Counter(len(example.responses) for example in together(self.examples, "pair"))
+        if not sizes:
+            return kinds
+        usual_size = sizes.most_common(1)[0][0]
+        kinds.append({0: "write", 1: "rate", 2: "pair"}.get(usual_size, "rank"))
+        has_images = any(is_picture(response.text) for example in self.examples for response in example.responses)
+        for name, kind in KINDS.items():
+            if has_images and name in OF_TEXT:
+                continue
+            if kind.responses[0] <= usual_size and name not in kinds:
+                kinds.append(name)
+        return kinds
 
     def items(self, kind: str) -> tuple[list[Item], int]:
-        """The items of a task of this kind, and how many records have too few responses for it."""
-        least = KINDS[kind].responses[0]
+        """Return the items for a task of this kind, and the number of records with too few responses for it."""
+        min_responses = KINDS[kind].responses[0]
         examples = together(self.examples, kind)
-        enough = [one for one in examples if len(one.responses) >= least]
-        return list(items_of(enough, kind)), len(examples) - len(enough)
+        usable = [example for example in examples if len(example.responses) >= min_responses]
+        return list(items_of(usable, kind)), len(examples) - len(usable)
 
 
 def read(
     upload: Upload, most: int | None = None, kind: str = "", read_as: Mapping[str, ReadAs] | None = None
 ) -> UploadContent:
-    """Read an upload as its choices say: `sheet`, `encoding`, and for each of `tables` its `heading` and the `roles` of its columns.
+    """Parse an upload according to its choices: `sheet`, `encoding`, and each of `tables`' `heading` and column `roles`.
 
-    At most `most` rows of each file are looked at. For a kind of task no judgements are read, and for IMPORT nothing else. With `read_as`
-    nothing is decided anew. Raises UserError for a file that cannot be read at all.
+    At most `most` rows of each file are parsed. If `kind` is a task kind, no annotations are read; if it is
+    `IMPORT_KIND`, only annotations are. With `read_as`, format detection is skipped.
+
+    Raises UserError if a file cannot be read at all.
     """
     choices = upload.choices
-    said = choices.get("tables", {}).get(choices.get("sheet", ""), {})
-    all_rows, top, problems = _rows(_files(upload), choices.get("sheet", ""), said.get("heading"), upload)
+    sheet = choices.get("sheet", "")
+    table_choices = choices.get("tables", {}).get(sheet, {})
+    all_rows, top, problems = _rows(_files(upload), sheet, table_choices.get("heading"), upload)
     by_file = {name: list(rows[:most]) for name, rows in all_rows.items()}
-    columns = _columns(by_file) or [*top.columns]
+    columns = _columns(by_file) or list(top.columns)
     settings = [path for path in upload.files if path.suffix.lower() in ENDINGS]
-    first = [row for _, row in chain(*by_file.values()) if isinstance(row, Mapping)]
-    is_table = all(not isinstance(value, list | Mapping) for row in first[:20] for value in row.values())
-    chosen = _placed(said.get("roles", {}), columns) if is_table else {}
-    rows = _with_roles(by_file, chosen) if chosen else by_file
-    found = _read(rows, settings, kind, problems, fields_of(chosen) if chosen else None, read_as or {})
-    roles = chosen or roles_of(found.used, columns)
-    if first and not chosen and is_table and not found.judged and not any(one.responses for one in found.examples):
-        guessed = guess(first[:100], roles)
-        if guessed != roles:
-            roles, found = (
-                guessed,
-                _read(_with_roles(by_file, guessed), settings, kind, problems, fields_of(guessed), {}),
-            )
-    unused = [column for column, role in roles.items() if role is None]
-    still_open = (
-        questions(fields_of(roles), unused, first[:100]) if chosen else ()
-    )  # the reader sees the used columns alone
-    count, whole = sum(map(len, by_file.values())), [*chain(*all_rows.values())]
-    books = [path for path in upload.files if path.name.lower().endswith(WORKBOOKS)]
-    hidden = [line for path in books for line in about_hidden_rows(path, path.name, choices.get("sheet"))]
-    notes = (*hidden, *(note for note in found.notes if not getattr(note, "options", ())))
-    still_asked = () if said.get("settled") else tuple(asks((*found.notes, *still_open), roles))
+    valid_rows = [row for _, row in chain(*by_file.values()) if isinstance(row, Mapping)]
+    is_table = all(not isinstance(value, list | Mapping) for row in valid_rows[:20] for value in row.values())
+    chosen_roles = _placed(table_choices.get("roles", {}), columns) if is_table else {}
+    open_questions: Sequence[str] = ()
+    if chosen_roles:
+        roles = chosen_roles
+        parsed = _read(_with_roles(by_file, roles), settings, kind, problems, fields_of(roles), read_as or {})
+        # The reader only saw the columns in use, so it could not ask about the others.
+        unused = [column for column, role in roles.items() if role is None]
+        open_questions = questions(fields_of(roles), unused, valid_rows[:100])
+    else:
+        parsed = _read(by_file, settings, kind, problems, None, read_as or {})
+        roles = roles_of(parsed.used, columns)
+        has_responses = any(example.responses for example in parsed.examples)
+        if valid_rows and is_table and not parsed.judged and not has_responses:
+            guessed = guess(valid_rows[:100], roles)
+            if guessed != roles:
+                roles = guessed
+                parsed = _read(_with_roles(by_file, roles), settings, kind, problems, fields_of(roles), {})
+    count = sum(map(len, by_file.values()))
+    flat_rows = list(chain(*all_rows.values()))
+    workbooks = [path for path in upload.files if path.name.lower().endswith(WORKBOOKS)]
+    hidden = [line for path in workbooks for line in about_hidden_rows(path, path.name, choices.get("sheet"))]
+    notes = (*hidden, *(note for note in parsed.notes if not getattr(note, "options", ())))
+    column_questions: tuple[Ask, ...] = ()
+    if not table_choices.get("settled"):
+        column_questions = tuple(asks((*parsed.notes, *open_questions), roles))
     return UploadContent(
-        **vars(found) | {"notes": notes},
-        rows=top.shown(columns, whole),
+        **vars(parsed) | {"notes": notes},
+        rows=top.shown(columns, flat_rows),
         count=count,
-        more=len(whole) - count,
+        more=len(flat_rows) - count,
         roles=roles,
         is_table=is_table and bool(columns),
-        asks=still_asked,
+        asks=column_questions,
         heading=top.heading,
     )
 
 
 def with_one_answer(upload: Upload, content: UploadContent, most: int | None = None) -> list[Example]:
-    """The questions to which there is one answer, so that nobody can choose. A model can write the second."""
+    """Return the records that have only one response and so cannot be compared. A model can generate a second one."""
     if not content.is_table:
-        return [one for one in content.examples if len(one.responses) == 1]
+        return [example for example in content.examples if len(example.responses) == 1]
     choices = upload.choices
-    heading = choices.get("tables", {}).get(choices.get("sheet", ""), {}).get("heading")
-    rows, found = _rows(_files(upload), choices.get("sheet", ""), heading, upload)[0], list[Example]()
-    answers = [column for column, role in content.roles.items() if role == "response"]
-    filled = lambda row: (
-        [column for column in answers if str(row.get(column) or "").strip()] if isinstance(row, Mapping) else []
-    )
-    for column in answers:
+    sheet = choices.get("sheet", "")
+    heading = choices.get("tables", {}).get(sheet, {}).get("heading")
+    by_file, _, _ = _rows(_files(upload), sheet, heading, upload)
+    response_columns = [column for column, role in content.roles.items() if role == "response"]
+    examples = []
+    for column in response_columns:
         roles = {
             name: role
             for name, role in content.roles.items()
             if role in ("prompt", "input", "system") or name == column
         }
-        alone = {
-            name: mine
-            for name, every in rows.items()
-            if (mine := [one for one in every[:most] if filled(one.row) == [column]])
-        }
-        for one in _read(_with_roles(alone, roles), [], "rate", {}, fields_of(roles), {}).examples:
-            named = [
-                models.by_model(answer, column if models.may_be_model(column) else None) for answer in one.responses
-            ]
-            found.append(replace(one, responses=tuple(named)))
-    return found
+        selected = {}
+        for name, rows in by_file.items():
+            matching = [row for row in rows[:most] if _list_filled_columns(row.row, response_columns) == [column]]
+            if matching:
+                selected[name] = matching
+        model = column if models.may_be_model(column) else None
+        for example in _read(_with_roles(selected, roles), [], "rate", {}, fields_of(roles), {}).examples:
+            named = tuple(models.by_model(response, model) for response in example.responses)
+            examples.append(replace(example, responses=named))
+    return examples
+
+
+def _list_filled_columns(row: Any, columns: Sequence[str]) -> list[str]:
+    if not isinstance(row, Mapping):
+        return []
+    return [column for column in columns if str(row.get(column) or "").strip()]
 
 
 def as_before(upload: Upload, reading: Mapping[str, Any]) -> dict[str, Any]:
-    """The choices for a file that has the same columns as an earlier one of its task; nothing where they differ."""
-    for heading in dict.fromkeys((None, reading.get("heading"))) if reading else ():
+    """Return the choices that reuse a task's earlier column mapping, or `{}` if the upload has different columns."""
+    if not reading:
+        return {}
+    for heading in dict.fromkeys((None, reading.get("heading"))):
         columns = _columns(_rows(_files(upload), "", heading, upload)[0])
         roles = {column: role or "" for column, role in roles_in(reading["columns"], columns).items()}
-        if {column for column, role in roles.items() if not role} == {*reading["unused"]} and fields_of(
-            roles
-        ) == reading["columns"]:
-            table = {"roles": roles, "settled": True} | ({} if heading is None else {"heading": heading})
+        unused = {column for column, role in roles.items() if not role}
+        if unused == set(reading["unused"]) and fields_of(roles) == reading["columns"]:
+            table: dict[str, Any] = {"roles": roles, "settled": True}
+            if heading is not None:
+                table["heading"] = heading
             return {"kind": reading.get("kind", ""), "tables": {"": table}}
     return {}
 
 
 def _placed(roles: Roles, columns: Sequence[str]) -> Roles:
-    """What was chosen for the columns of a table, by name; by place if they are called otherwise since. Nothing if it fits neither way."""
-    if {column for column, role in roles.items() if role} <= {*columns}:
-        return {column: roles.get(column) for column in columns} if any(roles.values()) else {}
-    return dict(zip(columns, roles.values(), strict=True)) if len(roles) == len(columns) else {}
+    """Match chosen roles to columns by name, or by position if the names have changed. Return `{}` if neither fits."""
+    used = {column for column, role in roles.items() if role}
+    if not used:
+        return {}
+    if used <= set(columns):
+        return {column: roles.get(column) for column in columns}
+    if len(roles) == len(columns):
+        return dict(zip(columns, roles.values(), strict=True))
+    return {}
 
 
 def _files(upload: Upload) -> tuple[Path, ...]:
@@ -219,14 +250,16 @@ def _files(upload: Upload) -> tuple[Path, ...]:
 
 
 def sheets_of(upload: Upload) -> list[str]:
-    """The sheets among which one can choose; none where there is only one."""
+    """Return the sheets that the user can choose from; an empty list unless it is one workbook with several."""
     files = upload.files
-    found = sheets(files[0]) if len(files) == 1 and files[0].suffix.lower() in WORKBOOKS else []
-    return found if len(found) > 1 else []
+    if len(files) != 1 or files[0].suffix.lower() not in WORKBOOKS:
+        return []
+    names = sheets(files[0])
+    return names if len(names) > 1 else []
 
 
 class _Top(NamedTuple):
-    """How the first table of an upload begins; other files have no `heading`."""
+    """The header and first rows of an upload's first table. Other kinds of files have no `heading`."""
 
     heading: int | None = None
     names: Sequence[str] = ()
@@ -234,156 +267,171 @@ class _Top(NamedTuple):
 
     @property
     def columns(self) -> dict[str, int]:
-        """The place of each column."""
+        """The index of each column."""
         return {name or unnamed(place): place - 1 for place, name in enumerate(self.names, 1)}
 
     def shown(self, columns: Sequence[str], rows: Sequence[SourceRow]) -> tuple[ShownRow, ...]:
-        """Rows for people who check what the columns are."""
-        places, shown = [self.columns.get(column, -1) for column in columns], list[ShownRow]()
-        resolved = {
-            where.rpartition(":")[2]: row
-            for where, row in rows
-            if isinstance(row, Mapping) and any(map(is_picture, row.values()))
-        }
-        for line, cells in self.rows:
-            place = "heading" if line == self.heading else "above" if line < (self.heading or 0) else "first"
+        """Build the preview with which the user checks the column roles."""
+        indices = [self.columns.get(column, -1) for column in columns]
+        valid_rows = [(where.rpartition(":")[2], row) for where, row in rows if isinstance(row, Mapping)]
+        rows_with_images = {line: row for line, row in valid_rows if any(map(is_picture, row.values()))}
+        preview = []
+        for line_number, cells in self.rows:
+            place = self._classify_line(line_number)
             filled = [cell for cell in cells if cell.strip()]
-            title = place == "above" and len(filled) == 1
-            if place == "first" and (row := resolved.get(str(line))):
-                shown.append(ShownRow(str(line), [row.get(column) for column in columns], place))
-                continue
-            shown.append(
-                ShownRow(
-                    str(line), filled if title else [cells[at] if 0 <= at < len(cells) else "" for at in places], place
-                )
-            )
-        sound = [(where.rpartition(":")[2], row) for where, row in rows if isinstance(row, Mapping)]
-        middle = len(sound) // 2
-        others = [("middle", one) for one in sound[middle : middle + _FROM_MIDDLE] if middle > _SHOWN]
-        others = others if self.rows else [("first", one) for one in sound[:_SHOWN]] + others
-        return (
-            *shown,
-            *(ShownRow(line, [row.get(column) for column in columns], place) for place, (line, row) in others),
-        )
+            values: Sequence[Any]
+            if place == "first" and str(line_number) in rows_with_images:
+                values = [rows_with_images[str(line_number)].get(column) for column in columns]
+            elif place == "above" and len(filled) == 1:
+                values = filled  # a title
+            else:
+                values = [cells[index] if 0 <= index < len(cells) else "" for index in indices]
+            preview.append(ShownRow(str(line_number), values, place))
+        if not self.rows:
+            for line, row in valid_rows[:_SHOWN]:
+                preview.append(ShownRow(line, [row.get(column) for column in columns], "first"))
+        middle = len(valid_rows) // 2
+        if middle > _SHOWN:
+            for line, row in valid_rows[middle : middle + _FROM_MIDDLE]:
+                preview.append(ShownRow(line, [row.get(column) for column in columns], "middle"))
+        return tuple(preview)
+
+    def _classify_line(self, line: int) -> str:
+        if line == self.heading:
+            return "heading"
+        if line < (self.heading or 0):
+            return "above"
+        return "first"
 
 
 @lru_cache(maxsize=1)
 def _rows(
     files: tuple[Path, ...], sheet: str, heading: int | None, upload: Upload
 ) -> tuple[dict[str, list[SourceRow]], _Top, Mapping[str, str]]:
-    """The rows of each file by its name, and the pictures in them that cannot be shown. People look at the same files several times while
-    they choose.
+    """Load the rows of each file, the head of the first table, and the images that cannot be displayed.
+
+    The result is cached, because the user previews the same files several times while choosing the settings.
     """
-    found: dict[str, list[SourceRow]] = {}
+    by_file: dict[str, list[SourceRow]] = {}
     problems: dict[str, str] = {}
-    shown = pictures.among(upload.pictures)
-    tables = [path for path in files if path.suffix.lower() not in ENDINGS]
-    are_tables = all(path.suffix.lower() in TABLES for path in tables)
+    find_image = pictures.among(upload.pictures)
+    data_files = [path for path in files if path.suffix.lower() not in ENDINGS]
+    are_tables = all(path.suffix.lower() in TABLES for path in data_files)
     top = _Top()
-    for path in tables:
-        short: Callable[[str], str] = lambda text, folder=f"{path.parent}/": text.replace(folder, "")  # type: ignore[misc]
+    for path in data_files:
+        folder = f"{path.parent}/"  # removed from locations and messages
         try:
             line = None
             if are_tables:
-                line, begins = _beginning(path, sheet, heading if not found else heading or None)
-                if found and line and begins.names != top.names:  # the line was chosen for the first file
-                    line, begins = _beginning(path, sheet, None)
-                top = top if found else begins
-            (source,) = [table_of(path, sheet or None, line)] if are_tables else sources(path)
+                if not by_file:
+                    line, top = _beginning(path, sheet, heading)
+                else:
+                    line, head = _beginning(path, sheet, heading or None)
+                    if line and head.names != top.names:  # the header line was chosen for the first file
+                        line, _ = _beginning(path, sheet, None)
+                source = table_of(path, sheet or None, line)
+            else:
+                (source,) = sources(path)
             rows = pictures.from_cells(source.rows(), path, sheet or None, line)
-            found[path.name], missing = pictures.read(
-                (SourceRow(short(where), row) for where, row in rows), shown, upload.ready
+            by_file[path.name], missing = pictures.read(
+                (SourceRow(where.replace(folder, ""), row) for where, row in rows), find_image, upload.ready
             )
             problems |= missing
         except UserError as error:
-            raise UserError(short(error.what), where=short(error.where), fix=error.fix) from None
-    if not any(found.values()) and not heading:
+            what = error.what.replace(folder, "")
+            raise UserError(what, where=error.where.replace(folder, ""), fix=error.fix) from None
+    if not any(by_file.values()) and not heading:
         raise UserError(
             "there are no rows",
             where=", ".join(path.name for path in files),
             fix="The first row needs the names of the columns.",
         )
-    return found, top, problems
+    return by_file, top, problems
 
 
 def _beginning(path: Path, sheet: str, heading: int | None) -> tuple[int | None, _Top]:
-    """How a table begins, and the line that its reader is given: None where it finds the names of the columns itself."""
+    """Return the header line to pass to the reader (None to let it detect the header) and the table's head."""
     raw, names = top_of(path, sheet or None, heading)
     if heading is None and looks_like_a_row(names.names) and not any(map(is_known, names.names)):
         heading = 0
         raw, names = top_of(path, sheet or None, heading)
-    return heading, _Top(names.line, names.names, raw[: _SHOWN + sum(line < names.line for line, _ in raw)])
+    rows_above = sum(line < names.line for line, _ in raw)
+    return heading, _Top(names.line, names.names, raw[: _SHOWN + rows_above])
 
 
 def _columns(by_file: Mapping[str, Sequence[SourceRow]]) -> list[str]:
-    return list(dict.fromkeys(name for _, row in chain(*by_file.values()) if isinstance(row, Mapping) for name in row))
+    rows = (row for _, row in chain(*by_file.values()) if isinstance(row, Mapping))
+    return list(dict.fromkeys(chain.from_iterable(rows)))
 
 
 def _with_roles(by_file: Mapping[str, Sequence[SourceRow]], roles: Roles) -> dict[str, list[SourceRow]]:
-    """The rows without the columns that people do not use."""
-    kept = lambda row: (
-        {name: value for name, value in row.items() if roles.get(name)} if isinstance(row, Mapping) else row
-    )
-    return {name: [SourceRow(where, kept(row)) for where, row in rows] for name, rows in by_file.items()}
+    """Remove the columns that have no role."""
+    filtered: dict[str, list[SourceRow]] = {}
+    for name, rows in by_file.items():
+        filtered[name] = []
+        for where, row in rows:
+            if isinstance(row, Mapping):
+                row = {column: value for column, value in row.items() if roles.get(column)}
+            filtered[name].append(SourceRow(where, row))
+    return filtered
 
 
 def _read(
     by_file: Mapping[str, Sequence[SourceRow]],
     settings: Sequence[Path],
     kind: str,
-    unseen: Mapping[str, str],
+    image_problems: Mapping[str, str],
     columns: Columns | None,
     read_as: Mapping[str, ReadAs],
 ) -> RowsRead:
-    """Records, and judgements where there are some; only what the kind needs, if it is known. `columns` are those that people chose, and
-    `unseen` are pictures that cannot be shown.
+    """Parse rows into records and annotations, or only into what `kind` needs if it is given.
+
+    `columns` is the mapping that the user chose, and `image_problems` has the images that cannot be displayed.
     """
-    data, problems = dict[str, formats.Dataset](), dict[str, str]()
-    for name, rows in by_file.items() if kind != IMPORT else ():
+    datasets: dict[str, formats.Dataset] = {}
+    problems: dict[str, str] = {}
+    if kind != IMPORT:
+        for name, rows in by_file.items():
+            try:
+                source = DataSource(name, lambda rows=rows: iter(rows), lambda: iter(()))  # type: ignore[misc]
+                datasets[name] = pictures.without_unseen(_records(source, columns, read_as), image_problems)
+            except UserError as error:
+                problems.setdefault(error.what, _problem(error))
+    all_read_as = dict(read_as)
+    for dataset in datasets.values():
+        all_read_as.update(dataset.read_as)
+    imported = None
+    notes: list[str] = []
+    if kind in ("", IMPORT):
         try:
-            source = DataSource(name, lambda rows=rows: iter(rows), lambda: iter(()))  # type: ignore[misc]
-            data[name] = pictures.without_unseen(_records(source, columns, read_as), unseen)
+            imported = judgements_in(by_file, settings, columns, image_problems, all_read_as)
         except UserError as error:
-            problems.setdefault(error.what, _problem(error))
-    known = {**read_as, **{name: how for one in data.values() for name, how in one.read_as.items()}}
-    judgements, unclear = None, list[str]()
-    try:
-        judgements = judgements_in(by_file, settings, columns, unseen, known) if kind in ("", IMPORT) else None
-    except UserError as error:
-        problems = {error.what: _problem(error, _WITH_SETTINGS), **problems}
-        unclear += [problems[error.what]] if isinstance(error, Unclear) else []
-    examples = tuple(models.by_file([(name, one.examples) for name, one in data.items()]))
-    if judgements is not None:
-        left_out = [LeftOut(reason, count) for reason, count in judgements.left_out.most_common()]
-        lines = (*judgements.account.questions, *judgements.notes)
-        return RowsRead(
-            examples, judgements.judged, tuple(left_out), judgements.account.used, tuple(dict.fromkeys(lines)), known
-        )
-    lines = (
-        *unclear,
-        *(line for one in data.values() for line in one.account.questions),
-        *(() if data else problems.values()),
-    )
-    if not any(one.responses for one in examples):  # people may wonder where their pictures are
-        lines += tuple(pictures.why(reason) for reason in unseen.values())
-    used = {column: field for one in data.values() for column, field in one.account.used.items()}
-    return RowsRead(
-        examples,
-        (),
-        tuple(part for one in data.values() for part in _left_out(one)),
-        used,
-        tuple(dict.fromkeys(lines)),
-        known,
-    )
+            problems = {error.what: _problem(error, _WITH_SETTINGS), **problems}
+            if isinstance(error, Unclear):
+                notes.append(problems[error.what])
+    examples = tuple(models.by_file([(name, dataset.examples) for name, dataset in datasets.items()]))
+    if imported is not None:
+        left_out = tuple(LeftOut(reason, count) for reason, count in imported.left_out.most_common())
+        notes = [*imported.account.questions, *imported.notes]
+        unique_notes = tuple(dict.fromkeys(notes))
+        return RowsRead(examples, imported.judged, left_out, imported.account.used, unique_notes, all_read_as)
+    notes += [line for dataset in datasets.values() for line in dataset.account.questions]
+    if not datasets:
+        notes += problems.values()
+    if not any(example.responses for example in examples):  # explain why the images are missing
+        notes += [pictures.why(reason) for reason in image_problems.values()]
+    used = {column: field for dataset in datasets.values() for column, field in dataset.account.used.items()}
+    left_out = tuple(part for dataset in datasets.values() for part in _left_out(dataset))
+    return RowsRead(examples, (), left_out, used, tuple(dict.fromkeys(notes)), all_read_as)
 
 
 def _problem(error: UserError, fix: str = "") -> str:
-    """The error with what can be done here: its own way out is for the command line."""
+    """Format an error with a fix that applies in the app. Its original fix is meant for the command line."""
     return str(UserError(error.what, where=error.where, fix=fix))
 
 
 def _records(source: DataSource, columns: Columns | None, read_as: Mapping[str, ReadAs]) -> formats.Dataset:
-    """The records of a file; prompts where it has no responses. When and how long people judged is no part of them."""
+    """Read a file's records, or just prompts if it has no responses. Annotation times and durations are ignored."""
     columns = columns and {field: column for field, column in columns.items() if field not in ("time", "seconds")}
     options: dict[str, Any] = {"on_error": "skip", "columns": columns, "images": "named", "read_as": read_as}
     try:
@@ -395,5 +443,6 @@ def _records(source: DataSource, columns: Columns | None, read_as: Mapping[str, 
 def _left_out(data: formats.Dataset) -> Iterator[LeftOut]:
     for reason, count in data.dropped_by_reason().items():
         places = tuple(row.where for row in data.dropped if row.reason == reason)[:_PLACES]
-        shows = reason.endswith("_picture")  # the way out is on the same page
-        yield LeftOut(pictures.why(reason) if shows else formats.REASONS[reason].meaning, count, places)
+        # Image problems come with their fix, which can be applied on the same page.
+        message = pictures.why(reason) if reason.endswith("_picture") else formats.REASONS[reason].meaning
+        yield LeftOut(message, count, places)

@@ -1,4 +1,4 @@
-"""Files that an administrator has uploaded and not used yet. They lie in the project's folder for a day at most."""
+"""Temporary storage for uploaded files that have not been imported yet. They are kept for at most a day."""
 
 from __future__ import annotations
 
@@ -28,58 +28,67 @@ from preftune.home import cache_home
 from preftune.language import t
 from preftune.text import ENCODINGS, written_in
 
-LARGEST, LARGEST_TABLE = 500 * 2**20, 50 * 2**20
-"""Bytes of all files of an upload, and of a single one that is no picture."""
-MOST_UNPACKED, MOST_PICTURES = 2 * 2**30, 2000
-"""Bytes of what a zip holds, and pictures in an upload."""
+LARGEST = 500 * 2**20
+"""Maximum total size of an upload in bytes."""
+LARGEST_TABLE = 50 * 2**20
+"""Maximum size in bytes of a file that is not an image."""
+MOST_UNPACKED = 2 * 2**30
+"""Maximum unpacked size of a zip archive in bytes."""
+MOST_PICTURES = 2000
+"""Maximum number of images in an upload."""
 KEPT = 86400.0
-"""Seconds for which an upload waits to be used."""
-_CHOICES, _PICTURES = "choices.json", "pictures.json"
+"""Seconds for which an unused upload is kept."""
+_CHOICES = "choices.json"
+_PICTURES = "pictures.json"
 _NOT_IN_NAMES = re.compile(r'[\x00-\x1f/\\:*?"<>|#]+')
 
 
 @dataclass(frozen=True, slots=True)
 class Upload:
-    """An upload: its folder has the files as they were sent, and what was chosen for them so far."""
+    """A pending upload. Its folder has the files as they were sent, and the import settings chosen so far."""
 
     folder: Path
 
     @property
     def token(self) -> str:
-        """Its name in addresses."""
+        """Its id in URLs."""
         return self.folder.name
 
     @property
     def files(self) -> list[Path]:
-        """Its files, by name."""
+        """Its data and configuration files, sorted by name."""
         return sorted((self.folder / "files").iterdir())
 
     @property
     def pictures(self) -> dict[str, Path]:
-        """Its pictures by the names that they came with."""
+        """Its images, keyed by their original names."""
         file = self.folder / _PICTURES
-        names: list[str] = json.loads(file.read_text(encoding="utf-8")) if file.exists() else []
+        if not file.exists():
+            return {}
+        names: list[str] = json.loads(file.read_text(encoding="utf-8"))
         return {name: self.folder / FOLDER / str(number) for number, name in enumerate(names)}
 
     @property
     def ready(self) -> Path:
-        """The folder of the pictures that are ready to be shown."""
+        """The folder of its converted images."""
         return self.folder / "ready"
 
     @property
     def with_one_answer(self) -> Path:
-        """The questions to which a model shall write a second answer, as records."""
+        """The records file with the prompts for which a model should generate a second response."""
         return self.folder / "with-one-answer.jsonl"
 
     @property
     def choices(self) -> dict[str, Any]:
-        """What was chosen."""
+        """The import settings chosen so far."""
         file = self.folder / _CHOICES
-        found: dict[str, Any] = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
-        return found
+        if not file.exists():
+            return {}
+        choices: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
+        return choices
 
     def choose(self, choices: Mapping[str, Any]) -> None:
-        """Remember what was chosen."""
+        """Save the import settings."""
         new = self.folder / f"{secrets.token_hex(4)}.new"
         new.write_text(json.dumps(dict(choices), ensure_ascii=False), encoding="utf-8")
         new.replace(self.folder / _CHOICES)
@@ -90,14 +99,14 @@ class Upload:
 
 
 def folder_of(engine: Engine) -> Path:
-    """Where a project's uploads lie: in its folder, or for one in PostgreSQL in the user's own cache."""
+    """Return the folder for a project's uploads: inside its folder, or in the user's cache for PostgreSQL."""
     if engine.url.get_backend_name() == "sqlite":
         return Path(str(engine.url.database)).parent / "uploads"
     return cache_home() / "uploads" / project_id(engine)
 
 
 def keep(engine: Engine, files: Iterable[tuple[str, IO[bytes]]], choices: Mapping[str, Any] | None = None) -> Upload:
-    """Store files until they are used. Raises UserError for one that is empty or that nobody can read; nothing is stored then."""
+    """Store uploaded files. Raises UserError, and stores nothing, if a file is empty or of an unsupported type."""
     remove_old(engine)
     root = folder_of(engine)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -107,7 +116,8 @@ def keep(engine: Engine, files: Iterable[tuple[str, IO[bytes]]], choices: Mappin
     try:
         names = list[str]()
         for name, content in files:
-            for inner, unpacked in _unpacked(name, content) if name.lower().endswith(".zip") else [(name, content)]:
+            members = _unpacked(name, content) if name.lower().endswith(".zip") else [(name, content)]
+            for inner, unpacked in members:
                 if not inner.lower().endswith(ENDINGS_OF_PICTURES):
                     _store(upload.folder / "files", inner, unpacked)
                     continue
@@ -117,11 +127,14 @@ def keep(engine: Engine, files: Iterable[tuple[str, IO[bytes]]], choices: Mappin
                     fix = "Add the others later, on the page of the task."
                     raise UserError(t("there are more than {n} pictures", MOST_PICTURES), where="upload", fix=fix)
         (upload.folder / _PICTURES).write_text(json.dumps(names, ensure_ascii=False), encoding="utf-8")
-        if names and not upload.files and (table := as_table(names)):
+        if names and not upload.files:
+            table = as_table(names)
+            if not table:
+                fix = "Add a table with the questions, and the names of the pictures in its columns."
+                raise UserError(
+                    "there are only pictures, and nothing says what belongs together", where="upload", fix=fix
+                )
             (upload.folder / "files" / "pictures.csv").write_text(table, encoding="utf-8")
-        elif names and not upload.files:
-            fix = "Add a table with the questions, and the names of the pictures in its columns."
-            raise UserError("there are only pictures, and nothing says what belongs together", where="upload", fix=fix)
         if not upload.files:
             raise UserError("choose a file first", where="upload")
     except BaseException:
@@ -132,43 +145,38 @@ def keep(engine: Engine, files: Iterable[tuple[str, IO[bytes]]], choices: Mappin
 
 
 def _unpacked(name: str, content: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]:
-    """The tables and pictures in a zip, with their folders. Raises UserError where it cannot be read, or is too large."""
+    """Yield the tables and images in a zip archive with their paths. Raises UserError if it is unreadable or too large."""
     try:
-        with zipfile.ZipFile(
-            content
-        ) as packed:  # names that are marked as Unicode are read so anyway, others as those of MS-DOS
-            names = "\n".join(one.filename for one in packed.infolist() if not one.flag_bits & 0x800)
-        with zipfile.ZipFile(
-            content, metadata_encoding=written_in(io.BytesIO(names.encode("cp437", errors="replace")))
-        ) as packed:
-            inside = [
-                one
-                for one in packed.infolist()
-                if not one.is_dir() and not re.search(r"(^|/)(__MACOSX/|\.|~\$)", one.filename)
+        # Names with the UTF-8 flag are always decoded correctly. The others are read as cp437, so guess their encoding.
+        with zipfile.ZipFile(content) as archive:
+            names = "\n".join(entry.filename for entry in archive.infolist() if not entry.flag_bits & 0x800)
+        encoding = written_in(io.BytesIO(names.encode("cp437", errors="replace")))
+        with zipfile.ZipFile(content, metadata_encoding=encoding) as archive:
+            entries = [
+                entry
+                for entry in archive.infolist()
+                if not entry.is_dir() and not re.search(r"(^|/)(__MACOSX/|\.|~\$)", entry.filename)
             ]
-            if sum(one.file_size for one in inside) > MOST_UNPACKED:
+            if sum(entry.file_size for entry in entries) > MOST_UNPACKED:
                 raise UserError(
                     t("more than {n} GB are in {name}", MOST_UNPACKED >> 30, name),
                     where="upload",
                     fix="Send it in parts.",
                 )
             tables = [
-                one.filename
-                for one in inside
-                if is_data_name(one.filename) and not one.filename.lower().endswith(".txt")
+                entry.filename
+                for entry in entries
+                if is_data_name(entry.filename) and not entry.filename.lower().endswith(".txt")
             ]
-            for entry in inside:
-                inner = entry.filename
-                if inner in tables or inner.lower().endswith((*ENDINGS_OF_PICTURES, *([] if tables else [".txt"]))):
-                    with packed.open(entry) as unpacked:
-                        yield inner, unpacked
-    except (
-        zipfile.BadZipFile,
-        zlib.error,
-        EOFError,
-        NotImplementedError,
-        RuntimeError,
-    ) as error:  # it may have a password
+            other_suffixes: tuple[str, ...] = ENDINGS_OF_PICTURES
+            if not tables:
+                other_suffixes += (".txt",)
+            for entry in entries:
+                if entry.filename in tables or entry.filename.lower().endswith(other_suffixes):
+                    with archive.open(entry) as unpacked:
+                        yield entry.filename, unpacked
+    except (zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError, RuntimeError) as error:
+        # RuntimeError means that it is password-protected.
         raise UserError(
             t("this zip cannot be read: {why}", error), where=name, fix="Pack it again, without a password."
         ) from None
@@ -183,11 +191,16 @@ def _store(folder: Path, name: str, content: IO[bytes]) -> None:
     name = _NOT_IN_NAMES.sub(" ", name.replace("\\", "/").rpartition("/")[2]).strip(" .")
     ending = Path(name).suffix.lower()
     if not (is_data_name(name) or ending in ENDINGS) or ending == ".gz":
-        fix = "Upload a table (.xlsx, .csv), JSON lines (.jsonl), the export of another tool, or a zip with a table and pictures."
+        fix = (
+            "Upload a table (.xlsx, .csv), JSON lines (.jsonl), the export of another tool, "
+            "or a zip with a table and pictures."
+        )
         raise UserError(t("this kind of file cannot be read: {name}", name[-60:] or "?"), where="upload", fix=fix)
     stem = Path(name).stem[:80]
-    again = sum(path.stem == stem or path.stem.startswith(f"{stem} (") for path in folder.iterdir())
-    path = folder / f"{stem}{f' ({again + 1})' if again else ''}{ending}"
+    duplicates = sum(path.stem == stem or path.stem.startswith(f"{stem} (") for path in folder.iterdir())
+    if duplicates:
+        stem = f"{stem} ({duplicates + 1})"
+    path = folder / f"{stem}{ending}"
     _copy(content, path)
     if not path.stat().st_size:
         raise UserError(t("the file is empty: {name}", path.name), where="upload")
@@ -200,26 +213,29 @@ def _store(folder: Path, name: str, content: IO[bytes]) -> None:
 
 
 def open_upload(engine: Engine, token: str) -> Upload | None:
-    """An upload by its name; None where it was used or is too old."""
+    """Return the upload with this token, or None if it has been used or has expired."""
     folder = folder_of(engine) / token
-    return Upload(folder) if re.fullmatch(r"[\w-]+", token) and (folder / _CHOICES).is_file() else None
+    if re.fullmatch(r"[\w-]+", token) and (folder / _CHOICES).is_file():
+        return Upload(folder)
+    return None
 
 
 def picture(engine: Engine, name: str) -> bytes | None:
-    """A picture of an upload that waits to be used, by its hash."""
-    found = folder_of(engine).glob(f"*/ready/{name}.webp") if name.isalnum() else ()
-    return next((file.read_bytes() for file in found), None)
+    """Return the image with this hash from any pending upload, or None."""
+    if not name.isalnum():
+        return None
+    return next((file.read_bytes() for file in folder_of(engine).glob(f"*/ready/{name}.webp")), None)
 
 
 def remove_old(engine: Engine) -> None:
-    """Delete the uploads that nobody used for a day."""
+    """Delete the uploads that have not been used for a day."""
     for folder in folder_of(engine).glob("*"):
         if folder.stat().st_mtime < time.time() - KEPT:
             Upload(folder).remove()
 
 
 def readable(path: Path, encoding: str) -> Path:
-    """The file, or a copy in UTF-8 where somebody chose how it is written."""
+    """Return a UTF-8 copy of a text file if the user has chosen its encoding, otherwise the file itself."""
     if encoding not in ENCODINGS or not path.name.lower().endswith((*TEXT, *WRITTEN)):
         return path
     copy = path.parent.parent / encoding / path.name

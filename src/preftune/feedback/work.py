@@ -1,7 +1,8 @@
-"""Who judges what: items are handed out so that exactly `overlap` different annotators judge each item.
+"""Work assignment: reserve items for annotators, record their annotations, skip, undo and adjudicate.
 
-An item that is handed out is reserved for LEASE seconds. Everything that counts towards an item's quota happens under one lock of the whole
-project, so no number of annotators at once can exceed it. It is held for milliseconds.
+Exactly `overlap` different annotators label each item. An assigned item is reserved for `LEASE_SECONDS`. Everything
+that counts towards an item's quota runs under one project-wide lock, so no number of concurrent annotators can exceed
+the quota. The lock is held for milliseconds.
 """
 
 from __future__ import annotations
@@ -29,49 +30,51 @@ from preftune.feedback.queue import LATER, compare_votes, count_late, disputed, 
 from preftune.feedback.schema import assignments, guidelines, items, judgements, persons, responses, tasks
 from preftune.language import t
 
-CHAT, LIVE = "Chat", "live"
-"""The task that holds what live models answered, and what `judge` says of its items."""
+CHAT = "Chat"
+"""Name of the task that holds the responses of live models."""
+LIVE = "live"
+"""The state that `submit_annotation` returns for an item of the annotator's live chat."""
 REPORTED = "reported a question"
-"""The line of the audit log for an item with which something is wrong."""
+"""The audit log event for an item that an annotator reported as faulty."""
 LONGEST_COMMENT = 5000
 AGAIN = ("value", "comment", "seconds", "guideline")
-"""What a judgement says. It is there again when a change of it is undone."""
+"""The columns of an annotation that are restored when an edit is undone."""
 LEASE = 1800.0
 """Seconds for which an item stays reserved for the annotator who opened it."""
 AHEAD = 120.0
-"""The same for an item that was loaded in advance: it is soon free again when its annotator stops."""
+"""Seconds for which a prefetched item is reserved. It is short, so that the item is soon free if the annotator stops."""
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """An item as it is handed to one annotator: nothing here names a model."""
+    """An item as it is shown to one annotator. It is blind: no field identifies a model."""
 
     assignment: int
     task: int
     kind: str
     prompt: Any
     texts: tuple[str, ...]
-    """The responses in the order of the screen."""
+    """The responses in display order."""
     shown: tuple[int, ...]
-    """Their own numbers, by which `value` speaks of them."""
+    """Their response numbers, which `value` refers to."""
     options: Mapping[str, Any]
     guideline: str
     version: int
-    """Of the guideline: a judgement keeps the one under which it was made."""
+    """The guideline's version. An annotation records the version under which it was made."""
     judged: bool
-    """Whether a judgement of the annotator's own counts, which they may change."""
+    """Whether the annotator has already annotated the item. They may edit that annotation."""
     value: Any = None
-    """The annotator's own judgement, where they come back to it or took it back."""
+    """The annotator's previous annotation, if they revisit the item or undid it."""
     comment: str = ""
-    """What they wrote to it."""
+    """Their comment on that annotation."""
     cut: tuple[bool, ...] = ()
-    """Which of the responses ended at the longest length that the model was allowed."""
+    """Which responses were truncated at the generation length limit."""
     skipped: bool = False
-    """Whether the annotator skipped it before: a test item comes again."""
+    """Whether the annotator skipped it before. A skipped gold item comes back."""
 
 
 def add_live_item(engine: Engine, person: int, secret: bytes, item: Item) -> int:
-    """Two answers that were just written for this annotator, who alone judges them; returns the assignment."""
+    """Add a pair of responses generated for this annotator, who alone will label it. Return the assignment's id."""
     task = add_task(engine, CHAT, "pair")
     written = time.time()
     item = item._replace(meta={**item.meta, "written": written})
@@ -82,7 +85,7 @@ def add_live_item(engine: Engine, person: int, secret: bytes, item: Item) -> int
 
 
 def conversation(engine: Engine, person: int, assignment: int) -> list[Any]:
-    """The turns of a judged chat item with the better answer behind them; of two equally good ones the first."""
+    """Return the turns of an annotated chat item, followed by the preferred response (the first one for a tie)."""
     with engine.begin() as connection:
         row = _own(connection, person, assignment)
         turns = connection.scalars(select(items.c.prompt).where(items.c.id == row.item)).one()
@@ -101,66 +104,73 @@ def next_work(
     *,
     after: int | None = None,
 ) -> Work | None:
-    """What this annotator judges next: an item that they opened before, else another one; None where nothing is left for them.
+    """Return an annotator's next item: one that they already have open, otherwise a new one, or None if none is left.
 
-    With `after`, the assignment that they look at, it is the item to load in advance, which is reserved for AHEAD seconds only.
+    If `after` is the assignment currently on screen, return the item to prefetch, which is only reserved for
+    `PREFETCH_LEASE_SECONDS`.
     """
     with exclusive(engine) as connection:
-        return _next(connection, person, secret, task, time.time() if now is None else now, after)
+        if now is None:
+            now = time.time()
+        return _next(connection, person, secret, task, now, after)
 
 
 def _next(
     connection: Connection, person: int, secret: bytes, task: int | None, now: float, after: int | None
 ) -> Work | None:
-    own = (assignments.c.person == person, assignments.c.state == "open", assignments.c.expires > now)
-    opened = select(assignments.c.id).select_from(ASSIGNED).where(*own, PRESENT, assignments.c.id != (after or 0))
-    opened = opened.order_by(assignments.c.expires.desc())
-    of_task = opened if task is None else opened.where(items.c.task == task)
-    found = connection.scalar(of_task.limit(1)) or _reserve(
-        connection, person, secret, task, now, LEASE if after is None else AHEAD
-    )
-    looked_at = found if after is None else after
-    connection.execute(update(assignments).where(assignments.c.id == looked_at, *own).values(expires=now + LEASE))
-    return None if found is None else work_of(connection, found)
+    is_held = (assignments.c.person == person, assignments.c.state == "open", assignments.c.expires > now)
+    held = select(assignments.c.id).select_from(ASSIGNED).where(*is_held, PRESENT, assignments.c.id != (after or 0))
+    held = held.order_by(assignments.c.expires.desc())
+    if task is not None:
+        held = held.where(items.c.task == task)
+    lease = LEASE if after is None else AHEAD
+    assignment = connection.scalar(held.limit(1)) or _reserve(connection, person, secret, task, now, lease)
+    on_screen = assignment if after is None else after
+    connection.execute(update(assignments).where(assignments.c.id == on_screen, *is_held).values(expires=now + LEASE))
+    if assignment is None:
+        return None
+    return work_of(connection, assignment)
 
 
 def _reserve(
     connection: Connection, person: int, secret: bytes, task: int | None, now: float, lease: float
 ) -> int | None:
-    """Reserve an item that still needs judgements: the first one, or in a task with the option `informative` a random one."""
+    """Reserve an item that still needs annotations: the first one, or a random one if the task is `informative`."""
     item = first_waiting(connection, person, now, task)
     if item is None:
         return None
     if count_late(connection, items.c.id == item, now) or _deleted_as_equal(connection, item):
         return _reserve(connection, person, secret, task, now, lease)
     values: dict[str, Any] = {"state": "open", "expires": now + lease}
-    own = (assignments.c.item == item, assignments.c.person == person)
-    renewed = connection.scalar(update(assignments).where(*own).values(values).returning(assignments.c.id))
-    if renewed is not None:  # their reservation had ended; the sides stay, as a page with them may still be open
+    previous = (assignments.c.item == item, assignments.c.person == person)
+    renewed = connection.scalar(update(assignments).where(*previous).values(values).returning(assignments.c.id))
+    if renewed is not None:
+        # Their reservation had expired. The display order is kept, because a page that shows it may still be open.
         return renewed
-    fresh = ~exists().where(assignments.c.item == items.c.id)
-    found = connection.execute(
-        select(tasks).join(items).where(items.c.id == item, items.c.gold.is_(None), fresh)
+    unassigned = ~exists().where(assignments.c.item == items.c.id)
+    task_row = connection.execute(
+        select(tasks).join(items).where(items.c.id == item, items.c.gold.is_(None), unassigned)
     ).first()
-    if found and found.options.get("informative") and (chosen := drawn(connection, found.id)) is not None:
-        item, pool = chosen
-        if _deleted_as_equal(connection, item):
-            return _reserve(connection, person, secret, task, now, lease)
-        values |= {"chance": 1 / pool, "pool": pool}
+    if task_row and task_row.options.get("informative"):
+        sampled = drawn(connection, task_row.id)
+        if sampled is not None:
+            item, pool = sampled
+            if _deleted_as_equal(connection, item):
+                return _reserve(connection, person, secret, task, now, lease)
+            values |= {"chance": 1 / pool, "pool": pool}
     return _hand_out(connection, item, person, secret, **values)
 
 
 def _hand_out(connection: Connection, item: int, person: int, secret: bytes, **values: Any) -> int:
-    """A new assignment; returns its id."""
+    """Create an assignment and return its id."""
     row = {"item": item, "person": person, "shown": screen_order(connection, item, person, secret), **values}
     return connection.execute(insert(assignments).values(row).returning(assignments.c.id)).scalar_one()
 
 
 def _deleted_as_equal(connection: Connection, item: int) -> bool:
-    """Delete an item that asks people to choose between equal answers: projects of earlier versions have some."""
-    if not are_equal(
-        connection.scalars(select(tasks.c.kind).join(items).where(items.c.id == item)).one(), _texts(connection, item)
-    ):
+    """Delete an item if it compares identical responses, and return whether it did. Legacy projects have such items."""
+    kind = connection.scalars(select(tasks.c.kind).join(items).where(items.c.id == item)).one()
+    if not are_equal(kind, _texts(connection, item)):
         return False
     connection.execute(update(items).where(items.c.id == item).values(removed=time.time()))
     log(connection, None, "deleted an item", {"item": item, "reason": "all answers are equal"})
@@ -168,38 +178,44 @@ def _deleted_as_equal(connection: Connection, item: int) -> bool:
 
 
 def screen_order(connection: Connection, item: int, person: int, secret: bytes) -> list[int]:
-    """The responses' numbers in the order of the screen: random, and for pairs in turns, so that each is shown first equally often."""
+    """Return the response numbers in a random display order, to avoid position bias.
+
+    Pairs alternate between annotators, so that each response is shown first equally often.
+    """
     count = connection.scalar(select(func.count()).select_from(responses).where(responses.c.item == item)) or 0
     before = connection.scalar(select(func.count()).select_from(assignments).where(assignments.c.item == item)) or 0
-    seed = lambda *of: int.from_bytes(hmac.digest(secret, json.dumps(of).encode(), "sha256")[:16])
+
+    def seed(*ids: int) -> int:
+        return int.from_bytes(hmac.digest(secret, json.dumps(ids).encode(), "sha256")[:16])
+
     if count == 2:
         return [0, 1] if (seed(item) + before) % 2 else [1, 0]
     return np.random.default_rng(seed(item, person)).permutation(count).tolist()
 
 
 def work_of(connection: Connection, assignment: int) -> Work:
-    """An assignment as its annotator sees it."""
-    query = select(assignments, items.c.prompt, items.c.task, items.c.meta, tasks.c.kind, tasks.c.options).select_from(
-        ASSIGNED
-    )
-    row = connection.execute(query.where(assignments.c.id == assignment)).one()
+    """Load an assignment as its annotator sees it."""
+    query = select(assignments, items.c.prompt, items.c.task, items.c.meta, tasks.c.kind, tasks.c.options)
+    row = connection.execute(query.select_from(ASSIGNED).where(assignments.c.id == assignment)).one()
     texts = _texts(connection, row.item)
-    shown = row.shown or range(len(texts))  # an imported judgement does not say
+    shown = row.shown or range(len(texts))  # imported annotations have no display order
     guideline = newest(connection, row.task)
+    value, comment = _latest(connection, assignment)
     return Work(
-        assignment,
-        row.task,
-        row.kind,
-        row.prompt,
-        tuple(texts[n] for n in shown),
-        tuple(shown),
-        {**KINDS[row.kind].options, **row.options},
-        guideline.text,
-        guideline.id,
-        row.state in JUDGED,
-        *_latest(connection, assignment),
-        tuple(n in row.meta.get("cut", ()) for n in shown),
-        row.reason not in (None, LATER),
+        assignment=assignment,
+        task=row.task,
+        kind=row.kind,
+        prompt=row.prompt,
+        texts=tuple(texts[number] for number in shown),
+        shown=tuple(shown),
+        options={**KINDS[row.kind].options, **row.options},
+        guideline=guideline.text,
+        version=guideline.id,
+        judged=row.state in JUDGED,
+        value=value,
+        comment=comment,
+        cut=tuple(number in row.meta.get("cut", ()) for number in shown),
+        skipped=row.reason not in (None, LATER),
     )
 
 
@@ -210,18 +226,19 @@ def _texts(connection: Connection, item: int) -> list[str]:
 
 
 def _latest(connection: Connection, assignment: int) -> tuple[Any, str]:
-    """The newest judgement and its comment."""
-    said = select(judgements.c.value, judgements.c.comment).where(
+    """Return the value and the comment of an assignment's newest annotation."""
+    query = select(judgements.c.value, judgements.c.comment).where(
         judgements.c.assignment == assignment, judgements.c.value.is_not(None)
     )
-    rows = connection.execute(
-        said.order_by(judgements.c.id)
-    ).all()  # with LIMIT 1 PostgreSQL would read the whole table backwards
-    return (rows[-1].value, rows[-1].comment or "") if rows else (None, "")
+    # With LIMIT 1, PostgreSQL would scan the whole table backwards.
+    rows = connection.execute(query.order_by(judgements.c.id)).all()
+    if not rows:
+        return None, ""
+    return rows[-1].value, rows[-1].comment or ""
 
 
 def open_again(engine: Engine, person: int, assignment: int) -> Work:
-    """A judgement of the annotator's own, to be looked at and changed. Raises UserError where it is not theirs."""
+    """Load one of the annotator's assignments for review or editing. Raises UserError if it is not theirs."""
     with exclusive(engine) as connection:
         _own(connection, person, assignment)
         return work_of(connection, assignment)
@@ -236,15 +253,20 @@ def judge(
     seconds: float | None = None,
     now: float | None = None,
 ) -> str:
-    """Record a judgement and return the assignment's state: `done`, or `late` where others filled the quota after the reservation ended.
-    For an item of the annotator's own chat it is LIVE, for an adjudicator's decision VERDICT.
+    """Record an annotation and return the assignment's new state.
 
-    The same answer with the same `key` changes nothing. Another judgement of the same assignment replaces the first, which stays in the
-    history. `form` may name the version of the guideline that was on the page.
-    Raises UserError where a field is missing or wrong.
+    The state is `done`, or `late` if others filled the quota after the reservation expired. It is `LIVE_STATE` for an
+    item of the annotator's live chat, and `VERDICT` for an adjudicator's decision.
+
+    Submitting the same answer with the same `key` has no effect. A different annotation for the same assignment
+    replaces the previous one, which stays in the history. `form` may name the guideline version that was on the page.
+
+    Raises UserError if a field is missing or invalid.
     """
     with exclusive(engine) as connection:
-        return _judge(connection, person, assignment, form, key, seconds, time.time() if now is None else now)
+        if now is None:
+            now = time.time()
+        return _judge(connection, person, assignment, form, key, seconds, now)
 
 
 def judge_and_go_on(
@@ -257,11 +279,13 @@ def judge_and_go_on(
     seconds: float | None,
     shown: int | None,
 ) -> tuple[str, Work | None]:
-    """`judge`, and what `next_work` gives after it. `shown` is the assignment that was loaded in advance and is on the screen already."""
+    """Run `submit_annotation` and then `assign_next_item`. `shown` is the prefetched assignment now on screen."""
     now = time.time()
-    with exclusive(engine) as connection:  # one transaction: the disk is waited for once
+    with exclusive(engine) as connection:  # a single transaction waits for the disk only once
         state = _judge(connection, person, assignment, form, key, seconds, now)
-        return state, _next(connection, person, secret, None, now, shown) if state in ("done", "late", KEPT) else None
+        if state not in ("done", "late", KEPT):
+            return state, None
+        return state, _next(connection, person, secret, None, now, shown)
 
 
 def _judge(
@@ -269,13 +293,15 @@ def _judge(
 ) -> str:
     row = _own(connection, person, assignment)
     texts = _texts(connection, row.item)
-    value = KINDS[row.kind].read(
-        form, ShownItem({**KINDS[row.kind].options, **row.options}, texts, row.shown or range(len(texts)))
-    )
-    comment = (form.get("comment", "").strip()[:LONGEST_COMMENT] or None) if row.options.get("comments") else None
-    of_page = or_(judgements.c.key == key, judgements.c.key.startswith(f"{key}#", autoescape=True))
-    sent = select(judgements.c.value, judgements.c.comment).where(judgements.c.assignment == assignment, of_page)
-    if earlier := connection.execute(sent.order_by(judgements.c.id.desc())).all():
+    kind = KINDS[row.kind]
+    value = kind.read(form, ShownItem({**kind.options, **row.options}, texts, row.shown or range(len(texts))))
+    comment = None
+    if row.options.get("comments"):
+        comment = form.get("comment", "").strip()[:LONGEST_COMMENT] or None
+    from_same_page = or_(judgements.c.key == key, judgements.c.key.startswith(f"{key}#", autoescape=True))
+    sent = select(judgements.c.value, judgements.c.comment).where(judgements.c.assignment == assignment, from_same_page)
+    earlier = connection.execute(sent.order_by(judgements.c.id.desc())).all()
+    if earlier:
         if (earlier[0].value, earlier[0].comment) == (value, comment):
             return str(row.state)
         key = f"{key}#{len(earlier) + 1}"
@@ -286,34 +312,39 @@ def _judge(
         state = VERDICT
         _set(connection, row, state, now)
     elif state not in ("done", "late", KEPT):
-        own_place = state == "open" and row.expires > now
-        state = "done" if places_left(connection, row.item, now) + own_place > 0 else "late"
+        free_slots = places_left(connection, row.item, now)
+        if state == "open" and row.expires > now:
+            free_slots += 1  # the slot that this annotator has reserved
+        state = "done" if free_slots > 0 else "late"
         _set(connection, row, state, now)
-    read = form.get("guideline", "")
-    shown = newest(connection, row.task)
-    sent_version = int(read) if re.fullmatch("[0-9]{1,9}", read) else shown.id
-    versions = select(guidelines.c.id).where(guidelines.c.task == shown.task, guidelines.c.id == sent_version)
-    guideline = connection.scalar(versions) or shown.id
     new = {
         "assignment": assignment,
         "key": key,
         "value": value,
         "comment": comment,
         "seconds": seconds,
-        "guideline": guideline,
+        "guideline": _find_guideline_version(connection, row.task, form.get("guideline", "")),
     }
     connection.execute(insert(judgements).values(created=now, **new))
-    live = (
-        row.name == CHAT
-        and connection.scalar(select(func.min(assignments.c.id)).where(assignments.c.item == row.item)) == row.id
-    )
-    return LIVE if live else state
+    if row.name == CHAT:
+        first_assignment = connection.scalar(select(func.min(assignments.c.id)).where(assignments.c.item == row.item))
+        if first_assignment == row.id:
+            return LIVE
+    return state
+
+
+def _find_guideline_version(connection: Connection, task: int, submitted: str) -> int:
+    """Return the guideline version that the form names if it is valid for this task, otherwise the current one."""
+    current = newest(connection, task)
+    version = int(submitted) if re.fullmatch("[0-9]{1,9}", submitted) else current.id
+    query = select(guidelines.c.id).where(guidelines.c.task == current.task, guidelines.c.id == version)
+    return connection.scalar(query) or current.id
 
 
 def skip(engine: Engine, person: int, assignment: int, reason: str, report: bool = False) -> None:
-    """Hand an item back: somebody else will judge it. With `report` something is wrong with it, which the lead is told.
+    """Release an item so that somebody else annotates it. With `report`, also flag it as faulty to the project lead.
 
-    Raises UserError where the annotator has judged it.
+    Raises UserError if the annotator has already annotated it.
     """
     now = time.time()
     with exclusive(engine) as connection:
@@ -328,7 +359,7 @@ def skip(engine: Engine, person: int, assignment: int, reason: str, report: bool
 
 
 def put_off(engine: Engine, person: int, assignment: int) -> None:
-    """Judge an item later: it comes again when nothing else is left, unless others have judged it by then."""
+    """Postpone an item. It comes back when nothing else is left, unless others have completed it by then."""
     now = time.time()
     with exclusive(engine) as connection:
         row = _own(connection, person, assignment)
@@ -338,8 +369,10 @@ def put_off(engine: Engine, person: int, assignment: int) -> None:
 
 
 class Undone(NamedTuple):
-    """The item whose judgement or skip was taken back. Its state is open or DISPUTED: the annotator is given it again. Where they had
-    changed a judgement, the one before counts again, and the state is one of JUDGED.
+    """The assignment whose annotation or skip was undone.
+
+    Its state is `open` or `DISPUTED`, and the annotator gets the item again. If an edit was undone, the previous
+    annotation counts again and the state is one of `ANNOTATED_STATES`.
     """
 
     assignment: int
@@ -347,8 +380,9 @@ class Undone(NamedTuple):
 
 
 def undo(engine: Engine, person: int, now: float | None = None) -> Undone | None:
-    """Take back the last thing that the annotator did; None where there is nothing to undo."""
-    now = time.time() if now is None else now
+    """Undo the annotator's last action. Return None if there is nothing to undo."""
+    if now is None:
+        now = time.time()
     with exclusive(engine) as connection:
         last, before = _last_done(connection, person)
         if last is None:
@@ -357,9 +391,10 @@ def undo(engine: Engine, person: int, now: float | None = None) -> Undone | None
         if row.state == "skipped" and places_left(connection, row.item, now) <= 0:
             raise UserError("somebody else has judged this question in the meantime", where="undo")
         if row.state != "skipped":
-            again = {} if before is None else {name: before._mapping[name] for name in AGAIN}
-            taken_back = {"assignment": row.id, "key": f"{UNDO}{row.id}-{now}", "created": now, **again}
-            connection.execute(insert(judgements).values(taken_back))
+            undo_row = {"assignment": row.id, "key": f"{UNDO}{row.id}-{now}", "created": now}
+            if before is not None:
+                undo_row |= {name: before._mapping[name] for name in AGAIN}
+            connection.execute(insert(judgements).values(undo_row))
         if before is not None:
             return Undone(row.id, row.state)
         state = DISPUTED if row.state == VERDICT else "open"
@@ -369,7 +404,7 @@ def undo(engine: Engine, person: int, now: float | None = None) -> Undone | None
 
 
 def _own(connection: Connection, person: int, assignment: int) -> Row[Any]:
-    """The assignment with its item and task."""
+    """Load an assignment with its item and task. Raises UserError if it does not belong to this person."""
     query = select(assignments, items.c.task, tasks.c.name, tasks.c.kind, tasks.c.options).select_from(ASSIGNED)
     row = connection.execute(
         query.where(assignments.c.id == assignment, assignments.c.person == person, ~persons.c.disabled)
@@ -380,62 +415,71 @@ def _own(connection: Connection, person: int, assignment: int) -> Row[Any]:
 
 
 def _set(connection: Connection, row: Row[Any], state: str, now: float, reason: str | None = None) -> None:
-    """Change an assignment's state, and the item's count with it. `expires` of an ended one says when it ended."""
+    """Set an assignment's state and update the item's count. For a finished assignment, `expires` is when it ended."""
     connection.execute(
         update(assignments).where(assignments.c.id == row.id).values(state=state, expires=now, reason=reason)
     )
-    change = (state == "done") - (row.state == "done")
-    if change:
+    is_done = state == "done"
+    was_done = row.state == "done"
+    if is_done != was_done:
+        change = 1 if is_done else -1
         connection.execute(update(items).where(items.c.id == row.item).values(done=items.c.done + change))
 
 
 def next_dispute(engine: Engine, person: int, secret: bytes, now: float | None = None) -> tuple[Work | None, int]:
-    """The next item for this adjudicator, None where there is none, and how many wait. Nobody decides on an item that they judged."""
-    now = time.time() if now is None else now
+    """Return an adjudicator's next disputed item (or None) and the number waiting.
+
+    Nobody adjudicates an item that they annotated themselves.
+    """
+    if now is None:
+        now = time.time()
     compare_votes(engine)
     with exclusive(engine) as connection:
         waiting = disputed(connection, {task.id for task in tasks_of(connection, person)})
-        own = {row.item: row for row in connection.execute(select(assignments).where(assignments.c.person == person))}
+        rows = connection.execute(select(assignments).where(assignments.c.person == person))
+        assigned = {row.item: row for row in rows}
         by_others = (assignments.c.state == DISPUTED, assignments.c.person != person, assignments.c.expires > now)
-        taken = set(connection.scalars(select(assignments.c.item).where(*by_others)))
-        free = [item for item in waiting if item not in taken and (item not in own or own[item].state == DISPUTED)]
-        if not free:
+        unavailable = set(connection.scalars(select(assignments.c.item).where(*by_others)))
+        unavailable.update(item for item, row in assigned.items() if row.state != DISPUTED)
+        available = [item for item in waiting if item not in unavailable]
+        if not available:
             return None, 0
-        begun = next((own[item].id for item in free if item in own), None)
-        if begun is None:
-            begun = _hand_out(connection, free[0], person, secret, state=DISPUTED, expires=now + LEASE)
-        return work_of(connection, begun), len(free)
+        assignment = next((assigned[item].id for item in available if item in assigned), None)
+        if assignment is None:
+            assignment = _hand_out(connection, available[0], person, secret, state=DISPUTED, expires=now + LEASE)
+        return work_of(connection, assignment), len(available)
 
 
 def _last_done(connection: Connection, person: int) -> tuple[int | None, Row[Any] | None]:
-    """The assignment that somebody judged, changed or skipped last and did not take back; and the judgement that this replaced."""
+    """Return the assignment of a person's last action that was not undone, and the annotation that it replaced."""
     rows = select(judgements).join(assignments).where(assignments.c.person == person).order_by(judgements.c.id.desc())
-    ended = connection.execute(rows.where(assignments.c.state.in_(JUDGED)))
-    judged = next((row for row in _standing(ended) if not row.key.startswith(IMPORTED)), None)
+    finished = connection.execute(rows.where(assignments.c.state.in_(JUDGED)))
+    latest = next((row for row in _standing(finished) if not row.key.startswith(IMPORTED)), None)
     skips = select(assignments.c.id, assignments.c.expires).where(
         assignments.c.person == person, assignments.c.state == "skipped"
     )
     skipped = connection.execute(skips.order_by(assignments.c.expires.desc()).limit(1)).first()
-    if skipped is not None and (judged is None or skipped.expires >= judged.created):
+    if skipped is not None and (latest is None or skipped.expires >= latest.created):
         return skipped.id, None
-    if judged is None:
+    if latest is None:
         return None, None
-    _, *before = _standing(connection.execute(rows.where(assignments.c.id == judged.assignment)))
-    return judged.assignment, before[0] if before else None
+    _, *before = _standing(connection.execute(rows.where(assignments.c.id == latest.assignment)))
+    return latest.assignment, before[0] if before else None
 
 
 def _standing(rows: Result[Any]) -> Iterator[Row[Any]]:
-    """Of judgements, the newest first, those that were not taken back."""
-    opened_again, taken_back = set[int](), Counter[int]()
+    """Yield the annotation rows that were not undone. `rows` must be ordered newest first."""
+    reopened = set[int]()
+    pending_undos = Counter[int]()
     for row in rows:
-        if row.assignment in opened_again:
+        if row.assignment in reopened:
             continue
         if row.key.startswith(UNDO):
             if row.value is None:
-                opened_again.add(row.assignment)
+                reopened.add(row.assignment)
             else:
-                taken_back[row.assignment] += 1
-        elif taken_back[row.assignment]:
-            taken_back[row.assignment] -= 1
+                pending_undos[row.assignment] += 1
+        elif pending_undos[row.assignment]:
+            pending_undos[row.assignment] -= 1
         else:
             yield row

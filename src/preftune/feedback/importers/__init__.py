@@ -1,1 +1,1 @@
-"""Judgements that people made elsewhere: tables, and exports of Label Studio, Argilla and Potato."""
+"""Importers for annotations made elsewhere: tables, and exports of Label Studio, Argilla and Potato."""

@@ -1,4 +1,4 @@
-"""Argilla's records: flat ones (`to_datasets().to_json`), nested ones (`records.to_json`) and those of its server."""
+"""Argilla importer: flat records (`to_datasets().to_json`), nested records (`records.to_json`) and server records."""
 
 from __future__ import annotations
 
@@ -54,58 +54,68 @@ class _Said(NamedTuple):
 
 
 def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
-    """The submitted answers in the records."""
-    records = [
-        (row.where, {k: _cell(v) for k, v in row.row.items()})
-        for row in rows
-        if isinstance(row.row, Mapping) and tool_of(row.row) == NAME
-    ]
+    """Read the submitted answers in Argilla records."""
+    records = []
+    for where, row in rows:
+        if isinstance(row, Mapping) and tool_of(row) == NAME:
+            records.append((where, {name: _cell(value) for name, value in row.items()}))
     contents = Contents([_fields(record) for _, record in records], settings.columns)
-    outcomes, words, states = list[Outcome](), list[ToolAnswer](), set[str | None]()
+    outcomes: list[Outcome] = []
+    words: list[ToolAnswer] = []
+    statuses: set[str | None] = set()
     for where, record in records:
         with as_exported(NAME, where):
-            said = [one._replace(status=one.status and one.status.strip().lower()) for one in _answers(record)]
-            said = [one for one in said if one.value is not None or one.status is not None]
-            states |= {one.status for one in said}
-            outcomes += [
-                _STATES.get(str(one.status), str(one.status)) for one in said if one.status not in (None, "submitted")
-            ]
-            outcomes += [] if said else ["nobody has judged it"]
+            answers = _list_nonempty_answers(record)
+            if not answers:
+                outcomes.append("nobody has judged it")
             by_user: dict[str, list[_Said]] = {}
-            for one in said:
-                if one.status in (None, "submitted"):
-                    by_user.setdefault(name_of(one.user) or UNKNOWN, []).append(one)
-            for user, answers in by_user.items():
-                asked = ToolAnswer(
-                    where, "", contents.of(_fields(record), where), user, None, None, time_of(answers[0].time)
-                )
-                outcomes += _of_user(answers, asked, words)
-    return Told(outcomes + list(in_words(words)), contents.account(), (_NO_STATUS,) if None in states else ())
+            for answer in answers:
+                statuses.add(answer.status)
+                if answer.status in (None, "submitted"):
+                    by_user.setdefault(name_of(answer.user) or UNKNOWN, []).append(answer)
+                else:
+                    outcomes.append(_STATES.get(str(answer.status), str(answer.status)))
+            for user, submitted in by_user.items():
+                content = contents.of(_fields(record), where)
+                template = ToolAnswer(where, "", content, user, None, None, time_of(submitted[0].time))
+                outcomes += _of_user(submitted, template, words)
+    notes = (_NO_STATUS,) if None in statuses else ()
+    return Told(outcomes + list(in_words(words)), contents.account(), notes)
 
 
-def _of_user(answers: Sequence[_Said], asked: ToolAnswer, words: list[ToolAnswer]) -> Iterator[Outcome]:
-    """What one annotator said of one record. Answers that are words go to `words`."""
+def _list_nonempty_answers(record: Mapping[str, Any]) -> list[_Said]:
+    """Return a record's answers that have a value or a status, with the status normalized."""
+    answers = [answer._replace(status=answer.status and answer.status.strip().lower()) for answer in _answers(record)]
+    return [answer for answer in answers if answer.value is not None or answer.status is not None]
+
+
+def _of_user(answers: Sequence[_Said], template: ToolAnswer, words: list[ToolAnswer]) -> Iterator[Outcome]:
+    """Convert one annotator's answers for one record. Answers that are words are appended to `words` instead."""
+    content = template.content
     points: dict[tuple[int, str], float] = {}
-    for said in answers:
-        answer = asked._replace(question=said.question, said=said.value)
-        if said.value is None:
+    for raw in answers:
+        answer = template._replace(question=raw.question, said=raw.value)
+        if raw.value is None:
             yield SKIPPED
-        elif isinstance(said.value, str) and not asked.content.texts:
-            yield answer.judged("write", {"text": said.value})
-        elif isinstance(said.value, str):
+        elif isinstance(raw.value, str) and not content.texts:
+            yield answer.judged("write", {"text": raw.value})
+        elif isinstance(raw.value, str):
             words.append(answer)
-        elif isinstance(said.value, int | float) and (at := asked.content.about(said.question)) is not None:
-            points[at, asked.content.attribute(said.question)] = float(said.value)
-        elif levels := _levels(said.value):
-            yield answer.in_order(levels)
+        elif isinstance(raw.value, int | float):
+            response = content.about(raw.question)
+            if response is None:
+                yield OTHER
+            else:
+                points[response, content.attribute(raw.question)] = float(raw.value)
         else:
-            yield OTHER
+            levels = _levels(raw.value)
+            yield answer.in_order(levels) if levels else OTHER
     if points:
-        yield asked.rated(points)
+        yield template.rated(points)
 
 
 def _levels(value: Any) -> list[list[str]]:
-    """The names in a ranking from the best to the worst, with ties where the export has them; none for other lists."""
+    """Parse a ranking into levels of tied names, best first. Return an empty list if the value is not a ranking."""
     if isinstance(value, Mapping) and {"rank", "value"} <= value.keys():
         value = [{"rank": rank, "value": name} for rank, name in zip(value["rank"], value["value"], strict=True)]
     if not isinstance(value, list) or len(value) < 2:
@@ -121,7 +131,7 @@ def _levels(value: Any) -> list[list[str]]:
 
 
 def _answers(record: Mapping[str, Any]) -> Iterator[_Said]:
-    """All answers in a record, however it is written."""
+    """Yield all answers in a record, in any of Argilla's layouts."""
     responses = record.get("responses")
     if isinstance(responses, Mapping):
         for question, answers in responses.items():
@@ -133,8 +143,8 @@ def _answers(record: Mapping[str, Any]) -> Iterator[_Said]:
         for answer in responses:
             values = answer.get("values") or {}
             yield from (
-                _Said(name, said.get("value"), answer.get("user_id"), answer.get("status"), answer.get("updated_at"))
-                for name, said in values.items()
+                _Said(name, entry.get("value"), answer.get("user_id"), answer.get("status"), answer.get("updated_at"))
+                for name, entry in values.items()
             )
             if not values:
                 yield _Said("", None, answer.get("user_id"), answer.get("status"))
@@ -150,7 +160,7 @@ def _answers(record: Mapping[str, Any]) -> Iterator[_Said]:
 
 
 def _fields(record: Mapping[str, Any]) -> Mapping[str, Any]:
-    """What was judged: the record without the answers and a model's suggestions."""
+    """Return the annotated content: the record without answers and model suggestions."""
     if isinstance(record.get("fields"), Mapping):
         return record["fields"]
     ends = (
@@ -169,5 +179,8 @@ def _fields(record: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _cell(value: Any) -> Any:
-    """Lists are texts in a CSV file."""
-    return value if not isinstance(value, str) or (parsed := structure(value)) is None else parsed
+    """Parse a list or object that a CSV file stores as text."""
+    if not isinstance(value, str):
+        return value
+    parsed = structure(value)
+    return value if parsed is None else parsed

@@ -1,4 +1,4 @@
-"""Label Studio's exports: JSON, JSON-MIN and CSV."""
+"""Label Studio importer: the JSON, JSON-MIN and CSV exports."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _ASK = (
 
 
 def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
-    """The judgements in a project's tasks. Raises UserError where nothing says which response was on the left."""
+    """Read the annotations in a project's tasks. Raises UserError if it is unknown which response was on the left."""
     tasks = [
         (row.where, _task(row.row, settings))
         for row in rows
@@ -61,119 +61,138 @@ def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
     outcomes = list[Outcome]()
     for where, task in tasks:
         with as_exported(NAME, where):
-            outcomes += reader.task(task, where)
+            outcomes += reader.read_task(task, where)
     outcomes += in_words(reader.words)
     return Told(outcomes, contents.account(), tuple(reader.notes))
 
 
 class _Reader:
-    """Reads one task after the other. Answers that are words wait in `words` until all are known."""
+    """Reads tasks one at a time. Answers that are words are collected in `words` until all of them are known."""
 
     def __init__(self, contents: Contents, settings: Settings) -> None:
-        self._contents, self._settings = contents, settings
+        self._contents = contents
+        self._settings = settings
         self.words: list[ToolAnswer] = []
         self.notes: dict[str, None] = {}
 
-    def task(self, task: Mapping[str, Any], where: str) -> Iterator[Outcome]:
-        """The answers to one task."""
+    def read_task(self, task: Mapping[str, Any], where: str) -> Iterator[Outcome]:
+        """Yield the outcomes of one task."""
         annotations = task.get("annotations") or task.get("completions") or []
         yield from ["drafts"] * len(task.get("drafts") or [])
-        if not annotations and not task.get("drafts"):
-            yield "nobody has judged it"
-        content = self._contents.of(task["data"], where) if annotations else None
-        for said in annotations:
-            if said.get("was_cancelled") or said.get("skipped"):
+        if not annotations:
+            if not task.get("drafts"):
+                yield "nobody has judged it"
+            return
+        content = self._contents.of(task["data"], where)
+        for annotation in annotations:
+            if annotation.get("was_cancelled") or annotation.get("skipped"):
                 yield SKIPPED
-            elif not said.get("result"):
+            elif not annotation.get("result"):
                 yield "annotations without an answer"
-            elif content is not None:
-                who, seconds = name_of(said.get("completed_by")) or UNKNOWN, number_or_none(said.get("lead_time"))
-                time = time_of(said.get("updated_at") or said.get("created_at"))
-                yield from self._answers(said["result"], ToolAnswer(where, "", content, who, None, seconds, time))
+            else:
+                annotator = name_of(annotation.get("completed_by")) or UNKNOWN
+                seconds = number_or_none(annotation.get("lead_time"))
+                time = time_of(annotation.get("updated_at") or annotation.get("created_at"))
+                template = ToolAnswer(where, "", content, annotator, None, seconds, time)
+                yield from self._read_results(annotation["result"], template)
 
-    def _answers(self, results: Sequence[Mapping[str, Any]], said: ToolAnswer) -> Iterator[Outcome]:
-        """What one annotator said of one task."""
+    def _read_results(self, results: Sequence[Mapping[str, Any]], template: ToolAnswer) -> Iterator[Outcome]:
+        """Convert one annotator's results for one task."""
+        content = template.content
         points: dict[tuple[int, str], float] = {}
-        marks: dict[int, list[dict[str, Any]]] = {}
+        spans_by_response: dict[int, list[dict[str, Any]]] = {}
         for result in results:
-            answer, value = said._replace(question=str(result.get("from_name", ""))), result.get("value") or {}
-            content, kind = said.content, result.get("type")
-            if kind == "pairwise" and len(content.texts) == 2:
-                left, chosen = self._left(result, content, said.where), str(value["selected"]).strip().lower()
-                winner = {"left": left, "right": 1 - left}.get(chosen)
-                yield SKIPPED if winner is None else answer.judged("pair", pair(winner))
+            answer = template._replace(question=str(result.get("from_name", "")))
+            value = result.get("value") or {}
+            kind = result.get("type")
+            response = None
+            if kind in ("rating", "number", "labels", "hypertextlabels"):
+                response = self._find_target_response(result, content)
+            if response is not None and kind in ("rating", "number"):
+                points[response, content.attribute(answer.question)] = float(value[kind])
+            elif response is not None:
+                offsets = value.get("globalOffsets", value)  # in HTML, the plain offsets are relative to an XPath
+                span = {"start": int(offsets["start"]), "end": int(offsets["end"]), "category": ", ".join(value[kind])}
+                spans_by_response.setdefault(response, []).append(span)
             elif kind == "choices":
                 self.words.append(answer._replace(said=", ".join(map(str, value["choices"]))))
-            elif kind == "ranker" and (order := _order(value["ranker"])):
-                yield answer.in_order([[str(name)] for name in order])
-            elif kind in ("rating", "number") and (at := self._which(result, content)) is not None:
-                points[at, content.attribute(answer.question)] = float(value[kind])
-            elif kind in ("labels", "hypertextlabels") and (at := self._which(result, content)) is not None:
-                place = value.get("globalOffsets", value)  # beside an XPath, in pages
-                marks.setdefault(at, []).append(
-                    {"start": int(place["start"]), "end": int(place["end"]), "category": ", ".join(value[kind])}
-                )
-            elif kind == "textarea" and not content.texts:
-                yield answer.judged("write", {"text": "\n".join(value["text"])})
             else:
-                yield OTHER
+                yield self._read_single_result(result, value, answer)
         if points:
-            yield said.rated(points)
-        for at, spans in marks.items():
-            yield said.judged("spans", {"spans": spans}, at)
+            yield template.rated(points)
+        for number, spans in spans_by_response.items():
+            yield template.judged("spans", {"spans": spans}, number)
 
-    def _about(self, result: Mapping[str, Any]) -> list[str]:
-        """The columns, or else the objects on the page, that an answer is about."""
-        named = result.get("to_name") or ""
-        names = self._settings.controls.get(str(result.get("from_name"))) or (
-            named.split(",") if isinstance(named, str) else named
-        )
+    def _read_single_result(self, result: Mapping[str, Any], value: Mapping[str, Any], answer: ToolAnswer) -> Outcome:
+        """Convert a result that is a complete annotation by itself: a comparison, a ranking or a written response."""
+        kind = result.get("type")
+        if kind == "pairwise" and len(answer.content.texts) == 2:
+            left = self._find_left_response(result, answer.content, answer.where)
+            winner = {"left": left, "right": 1 - left}.get(str(value["selected"]).strip().lower())
+            if winner is None:
+                return SKIPPED
+            return answer.judged("pair", pair(winner))
+        if kind == "ranker":
+            order = _order(value["ranker"])
+            if order:
+                return answer.in_order([[str(name)] for name in order])
+        if kind == "textarea" and not answer.content.texts:
+            return answer.judged("write", {"text": "\n".join(value["text"])})
+        return OTHER
+
+    def _list_targets(self, result: Mapping[str, Any]) -> list[str]:
+        """Return the columns that a result refers to, or the page's objects where their columns are unknown."""
+        names: Any = self._settings.controls.get(str(result.get("from_name"))) or result.get("to_name") or ""
+        if isinstance(names, str):
+            names = names.split(",")
         return [self._settings.objects.get(name.strip(), name.strip()) for name in names if name.strip()]
 
-    def _left(self, result: Mapping[str, Any], content: Content, where: str) -> int:
-        """The number of the response on the left: the first in the control's `toName`."""
-        columns, about = list(map(plain_name, content.names)), list(map(plain_name, self._about(result)))
-        known = next(
-            (abs(place - columns.index(name)) for place, name in enumerate(about[:2]) if name in columns), None
-        )
-        if (
-            known is None
-            and len(about) == 2
-            and all(marks := [mark(name).zfill(3) for name in about])
-            and marks[0] != marks[1]
-        ):
-            known = int(marks[0] > marks[1])
-        if known is None:
+    def _find_left_response(self, result: Mapping[str, Any], content: Content, where: str) -> int:
+        """Return the number of the response on the left, which is the first in the control's `toName`."""
+        columns = list(map(plain_name, content.names))
+        targets = list(map(plain_name, self._list_targets(result)))
+        left = None
+        for position, name in enumerate(targets[:2]):
+            if name in columns:
+                left = abs(position - columns.index(name))
+                break
+        if left is None and len(targets) == 2:
+            first, second = (mark(name).zfill(3) for name in targets)
+            if first != second:
+                left = int(first > second)
+        if left is None:
             raise UserError("Label Studio's export does not say which response was on the left", where=where, fix=_ASK)
-        self.notes[
-            t("Label Studio's left is {left}, its right {right}.", content.names[known], content.names[1 - known])
-        ] = None
-        return known
+        note = t("Label Studio's left is {left}, its right {right}.", content.names[left], content.names[1 - left])
+        self.notes[note] = None
+        return left
 
-    def _which(self, result: Mapping[str, Any], content: Content) -> int | None:
-        """The number of the only response that an answer is about."""
-        about = self._about(result)
-        return content.about(about[0]) if len(about) == 1 else None
+    def _find_target_response(self, result: Mapping[str, Any], content: Content) -> int | None:
+        """Return the number of the single response that a result refers to, or None."""
+        targets = self._list_targets(result)
+        if len(targets) != 1:
+            return None
+        return content.about(targets[0])
 
 
 def _order(ranked: Any) -> list[Any]:
-    """The list that somebody ordered, which stands under the control's name; none for several buckets, which have no order."""
+    """Return the ordered list, stored under the control's name. Several buckets have no order and give `[]`."""
     lists = list(ranked.values()) if isinstance(ranked, Mapping) else [ranked]
-    return lists[0] if len(lists) == 1 and isinstance(lists[0], list) else []
+    if len(lists) == 1 and isinstance(lists[0], list):
+        return lists[0]
+    return []
 
 
 def _task(row: Mapping[str, Any], settings: Settings) -> Mapping[str, Any]:
-    """The task as the JSON export has it."""
+    """Convert a JSON-MIN or CSV row to a task of the full JSON export."""
     if "data" in row and not row.keys() >= _ABOUT_MIN:
         return row
-    results, data = [], {}
+    results = []
+    data = {}
     for name, value in row.items():
-        value = structure(value) or value if isinstance(value, str) else value
+        if isinstance(value, str):
+            value = structure(value) or value
         items = value if isinstance(value, list) else [value]
-        kinds = [
-            next((kind for key, kind in _TYPES.items() if key in item), "") if isinstance(item, Mapping) else ""
-            for item in items
-        ]
+        kinds = [_infer_result_type(item) for item in items]
         if all(kinds) and kinds:
             results += [
                 {"from_name": name, "type": kind, "value": item} for kind, item in zip(kinds, items, strict=True)
@@ -184,10 +203,18 @@ def _task(row: Mapping[str, Any], settings: Settings) -> Mapping[str, Any]:
             results.append({"from_name": name, "type": "choices", "value": {"choices": [value]}})
         elif name not in _MIN:
             data[name] = value
-    about = {
+    annotation = {
         "completed_by": row["annotator"],
         "lead_time": row["lead_time"],
         "updated_at": row.get("updated_at"),
         "created_at": row.get("created_at"),
+        "result": results,
     }
-    return {"data": data, "annotations": [{**about, "result": results}]}
+    return {"data": data, "annotations": [annotation]}
+
+
+def _infer_result_type(item: Any) -> str:
+    """Return the type of control that produced a value, or an empty string if the value is not a result."""
+    if not isinstance(item, Mapping):
+        return ""
+    return next((kind for key, kind in _TYPES.items() if key in item), "")

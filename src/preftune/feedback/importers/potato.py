@@ -1,4 +1,4 @@
-"""Potato's `user_state.json` of each annotator, with the project's data and, where an answer needs it, its `config.yaml`."""
+"""Potato importer: each annotator's `user_state.json`, the project's data and, where needed, its `config.yaml`."""
 
 from __future__ import annotations
 
@@ -32,37 +32,34 @@ Row = Mapping[str, Any]
 NAME = "Potato"
 _LABELS = "instance_id_to_label_to_value"
 _ANSWERS = {_LABELS, "label_annotations", "user_id"}
-"""Columns of files with answers, which can have ids too."""
+"""Columns that identify files with answers, which can have an id column too."""
 _ASK = "Add the project's configuration: preftune feedback import user_state.json DATA config.yaml"
 _SEVERITIES = {"minor": 1.0, "major": 5.0, "critical": 10.0}
-"""Potato's own weights of errors."""
+"""Potato's default error weights."""
 _POINTS = ("likert", "slider", "number", "vas", "rubric_eval", "multirate")
 
 
 def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
-    """The judgements of all annotators. Raises UserError where the data of an item, or the ends of a scale are not known."""
-    about = settings.potato.get("item_properties") or {}
-    is_id = lambda name: plain_name(name) == plain_name(str(about.get("id_key", "id")))
-    data = {
-        name_of(row[key]): (where, {name: value for name, value in row.items() if name != key})
-        for where, row in rows
-        if isinstance(row, Mapping)
-        and not _ANSWERS & row.keys()
-        and (key := next(filter(is_id, row), None)) is not None
-    }
+    """Read all annotators' annotations. Raises UserError if the item data or the range of a scale is unknown."""
+    properties = settings.potato.get("item_properties") or {}
+    data = _index_data_rows(rows, str(properties.get("id_key", "id")))
     states = [(where, row) for where, row in rows if isinstance(row, Mapping) and tool_of(row) == NAME]
     schemes = {
         str(scheme.get("name")): scheme
         for scheme in settings.potato.get("annotation_schemes") or ()
         if isinstance(scheme, Mapping)
     }
-    shown = [scheme[key] for scheme in schemes.values() for key in ("items_key", "steps_key") if key in scheme]
-    shown += [about["text_key"]] if "context_key" in about and "text_key" in about else []
-    contents = Contents([row for _, row in data.values()], settings.columns, shown[:1])
+    response_columns = []
+    for scheme in schemes.values():
+        response_columns += [scheme[key] for key in ("items_key", "steps_key") if key in scheme]
+    if "context_key" in properties and "text_key" in properties:
+        response_columns.append(properties["text_key"])
+    contents = Contents([row for _, row in data.values()], settings.columns, response_columns[:1])
     reader = _Reader(schemes, _scales(states, schemes))
     outcomes = list[Outcome]()
     for where, state in states:
-        for key in dict.fromkeys((*state[_LABELS], *(state.get("instance_id_to_span_to_value") or {}))):
+        spans = state.get("instance_id_to_span_to_value") or {}
+        for key in dict.fromkeys((*state[_LABELS], *spans)):
             if not data:
                 raise UserError(
                     t("item {key} is in none of the files", key), where=where, fix="Name the project's data file too."
@@ -71,21 +68,37 @@ def read(rows: Sequence[SourceRow], settings: Settings) -> Told:
                 outcomes.append("its item is in none of the files")
                 continue
             with as_exported(NAME, where):
-                content = contents.of(data[key][1], data[key][0])
-                spent = ((state.get("instance_id_to_behavioral_data") or {}).get(key) or {}).get("total_time_ms")
-                asked = ToolAnswer(
-                    where, "", content, name_of(state.get("user_id")) or UNKNOWN, None, spent / 1000 if spent else None
-                )
-                orders = (state.get("instance_id_to_presentation_order") or {}).get(key) or {}
-                outcomes += reader.item(_by_scheme(state[_LABELS].get(key)), orders, asked)
-                outcomes += reader.spans((state.get("instance_id_to_span_to_value") or {}).get(key) or [], asked)
+                data_where, data_row = data[key]
+                content = contents.of(data_row, data_where)
+                milliseconds = _get_item_state(state, "instance_id_to_behavioral_data", key).get("total_time_ms")
+                seconds = milliseconds / 1000 if milliseconds else None
+                template = ToolAnswer(where, "", content, name_of(state.get("user_id")) or UNKNOWN, None, seconds)
+                orders = _get_item_state(state, "instance_id_to_presentation_order", key)
+                outcomes += reader.read_item(_by_scheme(state[_LABELS].get(key)), orders, template)
+                outcomes += reader.read_spans(spans.get(key) or [], template)
     return Told([*outcomes, *in_words(reader.compared, compare=True), *in_words(reader.words)], contents.account())
 
 
+def _index_data_rows(rows: Sequence[SourceRow], id_key: str) -> dict[str | None, tuple[str, Row]]:
+    """Return the location and the content of each data row, keyed by its id."""
+    data: dict[str | None, tuple[str, Row]] = {}
+    for where, row in rows:
+        if not isinstance(row, Mapping) or _ANSWERS & row.keys():
+            continue
+        id_column = next((name for name in row if plain_name(name) == plain_name(id_key)), None)
+        if id_column is not None:
+            data[name_of(row[id_column])] = where, {name: value for name, value in row.items() if name != id_column}
+    return data
+
+
+def _get_item_state(state: Row, section: str, key: str) -> Row:
+    return (state.get(section) or {}).get(key) or {}
+
+
 def _by_scheme(answers: Any) -> dict[str, dict[str, Any]]:
-    """The answers to one item by question, whichever way the file has them."""
+    """Group the answers for one item by scheme (question), in either of the file's layouts."""
     if isinstance(answers, Mapping):
-        return {name: dict(said) if isinstance(said, Mapping) else {"": said} for name, said in answers.items()}
+        return {name: dict(labels) if isinstance(labels, Mapping) else {"": labels} for name, labels in answers.items()}
     by_scheme: dict[str, dict[str, Any]] = {}
     for label, value in answers or ():
         by_scheme.setdefault(str(label["schema"]), {})[str(label["name"])] = value
@@ -93,119 +106,135 @@ def _by_scheme(answers: Any) -> dict[str, dict[str, Any]]:
 
 
 def _scales(states: Sequence[tuple[str, Row]], schemes: Mapping[str, Row]) -> dict[str, float]:
-    """The middle of each scale between two responses: from the configuration, or 0 where an answer is below 0."""
-    middles, lowest = dict[str, float](), dict[str, float]()
+    """Return the midpoint of each pairwise scale: from the configuration, or 0 if any answer is negative."""
+    lowest: dict[str, float] = {}
     for _, state in states:
         for answers in state[_LABELS].values():
-            for name, said in _by_scheme(answers).items():
-                if not is_skip(said.get("scale_value")):
-                    lowest[name] = min(lowest.get(name, 0.0), number(said["scale_value"]) or 0.0)
+            for name, labels in _by_scheme(answers).items():
+                if not is_skip(labels.get("scale_value")):
+                    lowest[name] = min(lowest.get(name, 0.0), number(labels["scale_value"]) or 0.0)
+    midpoints = {}
     for name, low in lowest.items():
         if name in schemes:
             scale = schemes[name].get("scale") or {}
-            middles[name] = (float(scale.get("min", -3)) + float(scale.get("max", 3))) / 2
+            midpoints[name] = (float(scale.get("min", -3)) + float(scale.get("max", 3))) / 2
         elif low < 0:
-            middles[name] = 0.0
-    return middles
+            midpoints[name] = 0.0
+    return midpoints
 
 
 class _Reader:
-    """Reads one item after the other. Answers that are words wait in `compared` and `words` until all are known."""
+    """Reads items one at a time. Answers that are words are collected in `compared` and `words` until all are known."""
 
     def __init__(self, schemes: Mapping[str, Row], middles: Mapping[str, float]) -> None:
-        self._schemes, self._middles = schemes, middles
+        self._schemes = schemes
+        self._midpoints = middles
         self.compared: list[ToolAnswer] = []
         self.words: list[ToolAnswer] = []
 
-    def item(
-        self, answers: Mapping[str, Mapping[str, Any]], orders: Mapping[str, Any], asked: ToolAnswer
+    def read_item(
+        self, answers: Mapping[str, Mapping[str, Any]], orders: Mapping[str, Any], template: ToolAnswer
     ) -> Iterator[Outcome]:
-        """What one annotator said of one item."""
+        """Convert one annotator's answers for one item."""
+        content = template.content
         points: dict[tuple[int, str], float] = {}
-        for name, said in answers.items():
-            scheme, order = self._schemes.get(name, {}), orders.get(name)
-            answer = asked._replace(question=name, content=_as_shown(asked.content, order))
-            compared = scheme.get("annotation_type") == "pairwise" or not {"selection", "scale_value"}.isdisjoint(said)
-            if compared and (
-                scheme.get("randomize_order") if order is None else not _is_order(order, len(asked.content.texts))
-            ):
+        for name, labels in answers.items():
+            scheme = self._schemes.get(name, {})
+            order = orders.get(name)
+            answer = template._replace(question=name, content=_as_shown(content, order))
+            is_pairwise = scheme.get("annotation_type") == "pairwise"
+            is_comparison = is_pairwise or "selection" in labels or "scale_value" in labels
+            if is_comparison and _is_order_unknown(order, scheme, len(content.texts)):
                 yield "the order on the screen is not recorded"
-            elif "scale_value" in said:
-                yield self._on_scale(answer, said["scale_value"])
-            elif "selection" in said:
-                self.compared.append(answer._replace(said=said["selection"]))
-            elif scheme.get("annotation_type") == "pairwise":
-                dimensions = {key: value for key, value in said.items() if key != "justification"}
+            elif "scale_value" in labels:
+                yield self._read_scale(answer, labels["scale_value"])
+            elif "selection" in labels:
+                self.compared.append(answer._replace(said=labels["selection"]))
+            elif is_pairwise:
                 self.compared += [
-                    answer._replace(question=f"{name}: {key}", said=value) for key, value in dimensions.items()
+                    answer._replace(question=f"{name}: {dimension}", said=value)
+                    for dimension, value in labels.items()
+                    if dimension != "justification"
                 ]
-            elif "rank_order" in said:
-                yield answer.in_order(_levels(str(said["rank_order"]), asked.content, scheme))
-            elif rated_points := _points(name, said, scheme, asked.content):
-                points |= rated_points
+            elif "rank_order" in labels:
+                yield answer.in_order(_levels(str(labels["rank_order"]), content, scheme))
             else:
-                yield from self._other(answer, said, scheme)
+                ratings = _points(name, labels, scheme, content)
+                points |= ratings
+                if not ratings:
+                    yield from self._read_other(answer, labels, scheme)
         if points:
-            yield asked.rated(points)
+            yield template.rated(points)
 
-    def _on_scale(self, answer: ToolAnswer, said: Any) -> Outcome:
-        if is_skip(said):
+    def _read_scale(self, answer: ToolAnswer, value: Any) -> Outcome:
+        if is_skip(value):
             return SKIPPED
-        if answer.question not in self._middles:
+        if answer.question not in self._midpoints:
             raise UserError(
                 t("the middle of the scale {question!r} is not known", answer.question), where=answer.where, fix=_ASK
             )
-        off = (number(said) or 0.0) - self._middles[answer.question]
-        return answer.judged("pair", pair(int(off > 0) if off else None, abs(off) or None))
+        offset = (number(value) or 0.0) - self._midpoints[answer.question]
+        if not offset:
+            return answer.judged("pair", pair(None))
+        return answer.judged("pair", pair(int(offset > 0), abs(offset)))
 
-    def _other(self, answer: ToolAnswer, said: Mapping[str, Any], scheme: Row) -> Iterator[Outcome]:
-        """Answers that are neither comparisons nor points."""
+    def _read_other(self, answer: ToolAnswer, labels: Mapping[str, Any], scheme: Row) -> Iterator[Outcome]:
+        """Convert answers that are neither comparisons nor ratings."""
         texts = answer.content.texts
-        value = next(iter(said.values())) if len(said) == 1 else None
-        blob = structure(value) if isinstance(value, str) else value
-        blob = blob if isinstance(blob, Mapping) else {}
-        if "edited_text" in blob and texts:
-            edited = answer.content.texts.index(blob["original_text"]) if blob.get("original_text") in texts else 0
-            yield answer.judged("edit", {"text": blob["edited_text"]}, edited)
-        elif "steps" in blob:
-            yield _steps(answer, blob["steps"], scheme)
-        elif "errors" in blob and len(texts) == 1:
-            yield _spans(
-                answer,
-                [
-                    {**error, "category": "/".join(filter(None, (error["type"], error.get("subtype"))))}
-                    for error in blob["errors"]
-                ],
-                scheme,
-            )
-        elif isinstance(value, str) and not texts and scheme.get("annotation_type") in (None, "text", "textbox"):
+        kind = scheme.get("annotation_type")
+        value = next(iter(labels.values())) if len(labels) == 1 else None
+        payload = structure(value) if isinstance(value, str) else value
+        if not isinstance(payload, Mapping):
+            payload = {}
+        if "edited_text" in payload and texts:
+            edited = texts.index(payload["original_text"]) if payload.get("original_text") in texts else 0
+            yield answer.judged("edit", {"text": payload["edited_text"]}, edited)
+        elif "steps" in payload:
+            yield _steps(answer, payload["steps"], scheme)
+        elif "errors" in payload and len(texts) == 1:
+            errors = [
+                {**error, "category": "/".join(filter(None, (error["type"], error.get("subtype"))))}
+                for error in payload["errors"]
+            ]
+            yield _spans(answer, errors, scheme)
+        elif isinstance(value, str) and not texts and kind in (None, "text", "textbox"):
             yield answer.judged("write", {"text": value}) if value.strip() else SKIPPED
-        elif len(said) == 1 and scheme.get("annotation_type") in (None, "radio", "select"):
-            (label,) = said
-            self.words.append(answer._replace(said=value if scheme.get("annotation_type") == "select" else label))
+        elif len(labels) == 1 and kind in (None, "radio", "select"):
+            (label,) = labels
+            self.words.append(answer._replace(said=value if kind == "select" else label))
         else:
             yield OTHER
 
-    def spans(self, marked: Sequence[Any], asked: ToolAnswer) -> Iterator[Outcome]:
-        """Passages that the annotator marked in the only response."""
+    def read_spans(self, marked: Sequence[Any], template: ToolAnswer) -> Iterator[Outcome]:
+        """Convert the spans that an annotator marked in an item's only response."""
         by_scheme: dict[str, list[Row]] = {}
         for span in marked:
-            span = span[0] if isinstance(span, list | tuple) else span
+            if isinstance(span, list | tuple):
+                span = span[0]
             by_scheme.setdefault(str(span.get("schema", "")), []).append(
                 {**span, "category": span.get("name") or span.get("label")}
             )
         for name, spans in by_scheme.items():
-            answer = asked._replace(question=name)
-            yield _spans(answer, spans, self._schemes.get(name, {})) if len(asked.content.texts) == 1 else OTHER
+            if len(template.content.texts) == 1:
+                yield _spans(template._replace(question=name), spans, self._schemes.get(name, {}))
+            else:
+                yield OTHER
 
 
 def _is_order(order: Any, count: int) -> bool:
-    """Whether this lists the numbers of so many responses; of other questions Potato lists the labels."""
+    """Return whether `order` is a permutation of `count` responses. For other questions, Potato lists the labels."""
     return isinstance(order, list) and sorted(map(str, order)) == [str(number) for number in range(count)]
 
 
+def _is_order_unknown(order: Any, scheme: Row, count: int) -> bool:
+    """Return whether the responses may have been shuffled without a usable record of their display order."""
+    if order is None:
+        return bool(scheme.get("randomize_order"))
+    return not _is_order(order, count)
+
+
 def _as_shown(content: Content, order: Any) -> Content:
-    """The responses in the order of the annotator's screen, in whose terms two of them are compared."""
+    """Put the responses into the annotator's display order, which is what pairwise answers refer to."""
     if not _is_order(order, len(content.texts)):
         return content
     numbers = [int(n) for n in order]
@@ -215,82 +244,96 @@ def _as_shown(content: Content, order: Any) -> Content:
 
 
 def _levels(order: str, content: Content, scheme: Row) -> list[list[str]]:
-    """The names in a ranking such as `B,D=A,C`, the best first. Names and responses may have commas themselves."""
+    """Parse a ranking such as `B,D=A,C` into levels, best first. Names and responses may contain commas."""
     labels = [str(label["name"] if isinstance(label, Mapping) else label) for label in scheme.get("labels") or ()]
     known = sorted({*labels, *content.texts, *content.names}, key=len, reverse=True)
     levels: list[list[str]] = [[]]
-    while order := order.strip():
-        name = next(
-            (
-                label
-                for label in known
-                if order.startswith(label) and order[len(label) :].lstrip()[:1] in ("", ",", "=")
-            ),
-            None,
-        )
-        name = order.replace("=", ",").partition(",")[0] if name is None else name
+    order = order.strip()
+    while order:
+        name = _read_leading_name(order, known)
         levels[-1].append(name.strip())
         rest = order[len(name) :].lstrip()
-        levels += [[]] if rest.startswith(",") else []
-        order = rest[1:]
+        if rest.startswith(","):
+            levels.append([])
+        order = rest[1:].strip()
     return [level for level in levels if level]
 
 
-def _points(name: str, said: Mapping[str, Any], scheme: Row, content: Content) -> dict[tuple[int, str], float]:
-    """The points in an answer; none where it has none. Likert scales have the point chosen as the label's name."""
+def _read_leading_name(order: str, known: Sequence[str]) -> str:
+    """Return the first known name that starts a ranking, or else the text up to the first separator."""
+    for name in known:
+        if order.startswith(name) and order[len(name) :].lstrip()[:1] in ("", ",", "="):
+            return name
+    return order.replace("=", ",").partition(",")[0]
+
+
+def _points(name: str, labels: Mapping[str, Any], scheme: Row, content: Content) -> dict[tuple[int, str], float]:
+    """Return the ratings in an answer, if any. A Likert scale stores the chosen point as the label's name."""
     kind = scheme.get("annotation_type")
-    if not content.texts or (
-        kind not in _POINTS and (kind is not None or any(number_or_none(value) is None for value in said.values()))
-    ):
+    if not content.texts or kind not in (None, *_POINTS):
         return {}
-    if len(said) == 1 and next(iter(said)).isdigit():
-        at = content.about(name)
-        return {} if at is None else {(at, content.attribute(name)): float(next(iter(said)))}
-    if not all(number_or_none(value) is not None for value in said.values()):
+    all_numeric = all(number_or_none(value) is not None for value in labels.values())
+    if kind is None and not all_numeric:
         return {}
-    points: dict[tuple[int, str], float] = {}
-    for label, value in said.items():
-        of_response = len(content.texts) > 1 and kind == "multirate"
-        at = content.about(label if of_response else name)
-        if at is None:
+    if len(labels) == 1 and next(iter(labels)).isdigit():
+        response = content.about(name)
+        if response is None:
             return {}
-        points[at, content.attribute(name) if of_response or len(said) == 1 else label] = number(value) or 0.0
+        return {(response, content.attribute(name)): float(next(iter(labels)))}
+    if not all_numeric:
+        return {}
+    labels_are_responses = len(content.texts) > 1 and kind == "multirate"
+    points: dict[tuple[int, str], float] = {}
+    for label, value in labels.items():
+        response = content.about(label if labels_are_responses else name)
+        if response is None:
+            return {}
+        attribute = label
+        if labels_are_responses or len(labels) == 1:
+            attribute = content.attribute(name)
+        points[response, attribute] = number(value) or 0.0
     return points
 
 
 def _steps(answer: ToolAnswer, steps: Sequence[Row], scheme: Row) -> Outcome:
-    """Rewards of the steps of a solution. Without `allow_neutral` Potato writes 0 for a step that nobody labelled."""
+    """Convert the step rewards of a solution. Without `allow_neutral`, Potato writes 0 for an unlabeled step."""
     texts = answer.content.texts
     if len(texts) != len(steps):
         return "labels that do not fit the steps"
     rewards = [step.get("reward") for step in steps]
-    neutral = scheme.get("allow_neutral") or None in rewards
-    if 0 in rewards and not scheme and not neutral:
+    zero_is_neutral = scheme.get("allow_neutral") or None in rewards
+    if 0 in rewards and not scheme and not zero_is_neutral:
         raise UserError(
             "it is not known whether a reward of 0 is a neutral step or one without a label",
             where=answer.where,
             fix=_ASK,
         )
-    labels = [None if reward is None or (reward == 0 and not neutral) else int(reward) for reward in rewards]
-    whole = answer.content._replace(
-        names=("steps",), texts=("\n".join(" ".join(text.split()) for text in texts),), models=(None,)
-    )
-    return answer._replace(content=whole).judged("steps", {"labels": labels})
+    labels: list[int | None] = []
+    for reward in rewards:
+        if reward is None or (reward == 0 and not zero_is_neutral):
+            labels.append(None)
+        else:
+            labels.append(int(reward))
+    solution = "\n".join(" ".join(text.split()) for text in texts)
+    content = answer.content._replace(names=("steps",), texts=(solution,), models=(None,))
+    return answer._replace(content=content).judged("steps", {"labels": labels})
 
 
 def _spans(answer: ToolAnswer, marked: Sequence[Row], scheme: Row) -> Outcome:
-    """Marked passages of the only response; Potato counts them in the text on the page, which may be another one."""
+    """Convert spans in the only response. Potato's offsets refer to the displayed text, which may be another one."""
     response = answer.content.texts[0]
     weights = {
         str(severity["name"]).lower(): abs(float(severity["weight"])) for severity in scheme.get("severities") or ()
     } or _SEVERITIES
     spans = []
     for span in marked:
-        start, end = int(span["start"]), int(span["end"])
-        if not 0 <= start < end <= len(response) or (
-            "text" in span and response[start:end].split() != str(span["text"]).split()
-        ):
+        start = int(span["start"])
+        end = int(span["end"])
+        text_differs = "text" in span and response[start:end].split() != str(span["text"]).split()
+        if not 0 <= start < end <= len(response) or text_differs:
             return "marked passages that are not in the response"
-        weight = {"weight": weights.get(str(span["severity"]).lower(), 1.0)} if span.get("severity") else {}
-        spans.append({"start": start, "end": end, "category": str(span["category"]), **weight})
+        converted = {"start": start, "end": end, "category": str(span["category"])}
+        if span.get("severity"):
+            converted["weight"] = weights.get(str(span["severity"]).lower(), 1.0)
+        spans.append(converted)
     return answer.judged("spans", {"spans": spans})

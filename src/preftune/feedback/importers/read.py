@@ -1,4 +1,4 @@
-"""Files with judgements: which tool they are from, and what is in them."""
+"""Entry point of the importers: detect which tool wrote a set of files, and read their annotations."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from preftune.feedback.judgements import Judgement
 from preftune.language import listed, t
 
 _MAIN = re.compile("|".join(column_names("main_question")), re.IGNORECASE)
-"""Words in the name of the question that counts most."""
+"""Matches the name of the main question."""
 _TOOLS: dict[str, Any] = {tool.NAME: tool for tool in (potato, label_studio, argilla, published)}
 
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """The judgements in some files, how many answers are left out by reason, and what became of the columns."""
+    """The annotations in a set of files, the number of dropped answers by reason, and the column mapping."""
 
     judged: tuple[Judgement, ...]
     left_out: Counter[str]
@@ -42,21 +42,24 @@ class Imported:
 def read_judgements(
     files: Sequence[str], limit: int | None = None, columns: Mapping[str, str] | None = None, ready: Path | None = None
 ) -> Imported:
-    """Read files and folders of one tool, and the settings of its project. At most `limit` rows of each file are read.
+    """Read the files and folders exported by one tool, with its project settings. Read at most `limit` rows per file.
 
-    `columns` are the columns of the data by what they are, such as {"prompt": "question", "annotator": "who"}. The folder `ready` gets the
-    pictures that were judged.
+    `columns` maps fields to columns, such as `{"prompt": "question", "annotator": "who"}`. Annotated images are written
+    to the folder `ready`.
 
-    Raises UserError where there is no judgement, or where it is not clear what one says.
+    Raises UserError if there are no annotations or one is ambiguous.
     """
     data, settings = _split(files)
-    read, unseen = sources(data), dict[str, str]()
+    data_sources = sources(data)
+    image_problems: dict[str, str] = {}
     if ready is not None:
-        for number, file in enumerate(read):
-            read[number], problems = pictures.beside(file, ready)
-            unseen |= problems
-    imported = judgements_in({file.name: list(islice(file.rows(), limit)) for file in read}, settings, columns, unseen)
-    return replace(imported, notes=(*(line for file in read for line in file.notices()), *imported.notes))
+        for number, source in enumerate(data_sources):
+            data_sources[number], problems = pictures.beside(source, ready)
+            image_problems |= problems
+    by_file = {source.name: list(islice(source.rows(), limit)) for source in data_sources}
+    imported = judgements_in(by_file, settings, columns, image_problems)
+    notices = [line for source in data_sources for line in source.notices()]
+    return replace(imported, notes=(*notices, *imported.notes))
 
 
 def judgements_in(
@@ -66,9 +69,9 @@ def judgements_in(
     unseen: Mapping[str, str] = {},
     read_as: Mapping[str, ReadAs] = {},
 ) -> Imported:
-    """`read_judgements` for the rows of files that are read already, by the files' names. `unseen` are pictures that cannot be shown.
+    """Run `read_annotation_files` on rows that are already loaded, keyed by file name.
 
-    `read_as` says how `formats.read` has read the files.
+    `unseen` has the images that cannot be displayed. `read_as` is how `formats.read` read the files.
     """
     where = next(iter(by_file))
     rows = [row for part in by_file.values() for row in part]
@@ -76,17 +79,17 @@ def judgements_in(
     tool = next((tool for name, tool in _TOOLS.items() if name in names), None)
     if tool is not None:
         with as_exported(tool.NAME, where):
-            told = tool.read(rows, read_settings(settings, columns or {}))
-        told.outcomes.extend(meaning(row.reason) for _, row in rows if isinstance(row, RowError))
+            result = tool.read(rows, read_settings(settings, columns or {}))
+        result.outcomes.extend(meaning(row.reason) for _, row in rows if isinstance(row, RowError))
     else:
         parts = [read_table(part, name, columns or {}, read_as.get(name)) for name, part in by_file.items() if part]
         account = sum((part.account for part in parts), Account())
-        told = Told(
+        result = Told(
             [outcome for part in parts for outcome in part.outcomes],
             account,
             tuple(note for part in parts for note in part.notes),
         )
-    outcomes = [_checked(outcome, unseen) for outcome in told.outcomes]
+    outcomes = [_checked(outcome, unseen) for outcome in result.outcomes]
     left_out = Counter(outcome for outcome in outcomes if isinstance(outcome, str))
     judged, notes = _by_question([outcome for outcome in outcomes if isinstance(outcome, Judgement)])
     if not judged:
@@ -94,21 +97,23 @@ def judgements_in(
         otherwise = "docs/reference/feedback.md names the files that can be read."
         if BY_YES_OR_NO in left_out:
             otherwise = "Training reads it as it is: preftune train kto data=FILE."
-        fix = next(iter(told.account.questions), otherwise)
+        fix = next(iter(result.account.questions), otherwise)
         what = t("there are no votes in it ({reasons})", reasons) if reasons else "there are no votes in it"
         raise UserError(what, where=where, fix=fix)
-    return Imported(tuple(judged), left_out, told.account, (*told.notes, *notes))
+    return Imported(tuple(judged), left_out, result.account, (*result.notes, *notes))
 
 
 def _split(files: Sequence[str]) -> tuple[list[str], list[Path]]:
-    """The data files and the settings. Of a folder all are read: its files are of annotators, not of splits."""
-    data, settings = list[str](), list[Path]()
+    """Separate data files from settings files. All files in a folder are read: they are per annotator, not splits."""
+    data: list[str] = []
+    settings: list[Path] = []
     for file in files:
         path = Path(file).expanduser()
-        inside = sorted(path.rglob("*")) if path.is_dir() else []
-        settings += [entry for entry in (inside or [path]) if entry.is_file() and entry.suffix.lower() in ENDINGS]
-        if inside:
-            data += [str(entry) for entry in inside if entry.is_file() and entry.name.lower().endswith(SUFFIXES)]
+        children = sorted(path.rglob("*")) if path.is_dir() else []
+        candidates = children or [path]
+        settings += [entry for entry in candidates if entry.is_file() and entry.suffix.lower() in ENDINGS]
+        if children:
+            data += [str(entry) for entry in children if entry.is_file() and entry.name.lower().endswith(SUFFIXES)]
         elif path.suffix.lower() not in ENDINGS:
             data.append(file)
     if not data:
@@ -116,23 +121,26 @@ def _split(files: Sequence[str]) -> tuple[list[str], list[Path]]:
     return data, settings
 
 
-def _checked(outcome: Outcome, unseen: Mapping[str, str]) -> Outcome:
-    """The judgement, unless its prompt or a response is empty, or a picture that cannot be shown."""
-    if isinstance(outcome, Judgement) and (reason := pictures.is_unseen(outcome.item, unseen)):
+def _checked(outcome: Outcome, image_problems: Mapping[str, str]) -> Outcome:
+    """Reject an annotation whose prompt or response is empty, or is an image that cannot be displayed."""
+    if not isinstance(outcome, Judgement):
+        return outcome
+    reason = pictures.is_unseen(outcome.item, image_problems)
+    if reason:
         return pictures.why(reason)
-    if isinstance(outcome, Judgement) and not outcome.item.prompt:
+    if not outcome.item.prompt:
         return "the prompt is empty"
-    if isinstance(outcome, Judgement) and not all(text.strip() for text, _ in outcome.item.responses):
+    if not all(text.strip() for text, _ in outcome.item.responses):
         return "a response is empty"
     return outcome
 
 
-def _by_question(judged: Sequence[Judgement]) -> tuple[list[Judgement], list[str]]:
-    """The judgements with a question only where a kind has several, except for the main one; and a note about them."""
-    judged = list(_of_same_attributes(judged))
+def _by_question(votes: Sequence[Judgement]) -> tuple[list[Judgement], list[str]]:
+    """Pick the main question of each kind and clear its `question`. Also return a note for kinds that have several."""
+    votes = list(_of_same_attributes(votes))
     questions: dict[str, Counter[str]] = {}
-    for judgement in judged:
-        questions.setdefault(judgement.kind, Counter())[judgement.question] += 1
+    for vote in votes:
+        questions.setdefault(vote.kind, Counter())[vote.question] += 1
     main = {kind: min(asked, key=lambda name: (not _MAIN.search(name), name)) for kind, asked in questions.items()}
     notes = [
         t(
@@ -143,20 +151,19 @@ def _by_question(judged: Sequence[Judgement]) -> tuple[list[Judgement], list[str
         for kind, asked in questions.items()
         if len(asked) > 1
     ]
-    question = lambda judgement: "" if judgement.question == main[judgement.kind] else judgement.question
-    return [judgement._replace(question=question(judgement)) for judgement in judged], notes
+    return [vote._replace(question="") if vote.question == main[vote.kind] else vote for vote in votes], notes
 
 
-def _of_same_attributes(judged: Sequence[Judgement]) -> Iterator[Judgement]:
-    """Ratings by attribute, where not everybody rated the same ones: a task has the same attributes in all judgements."""
-    rated = [judgement for judgement in judged if judgement.kind == "rate"]
-    if len({frozenset(scores) for judgement in rated for scores in judgement.value["scores"]}) < 2:
-        yield from judged
+def _of_same_attributes(votes: Sequence[Judgement]) -> Iterator[Judgement]:
+    """Split ratings into one annotation per attribute if their attributes differ: a task has a fixed set of them."""
+    ratings = [vote for vote in votes if vote.kind == "rate"]
+    if len({frozenset(scores) for rating in ratings for scores in rating.value["scores"]}) < 2:
+        yield from votes
         return
-    yield from (judgement for judgement in judged if judgement.kind != "rate")
-    for judgement in rated:
-        for name in dict.fromkeys(name for scores in judgement.value["scores"] for name in scores):
-            scored = zip(judgement.item.responses, judgement.value["scores"], strict=True)
-            some = [(response, {name: scores[name]}) for response, scores in scored if name in scores]
-            item = judgement.item._replace(responses=[response for response, _ in some])
-            yield judgement._replace(item=item, value={"scores": [score for _, score in some]}, question=name)
+    yield from (vote for vote in votes if vote.kind != "rate")
+    for rating in ratings:
+        for name in dict.fromkeys(name for scores in rating.value["scores"] for name in scores):
+            scored = zip(rating.item.responses, rating.value["scores"], strict=True)
+            subset = [(response, {name: scores[name]}) for response, scores in scored if name in scores]
+            item = rating.item._replace(responses=[response for response, _ in subset])
+            yield rating._replace(item=item, value={"scores": [score for _, score in subset]}, question=name)

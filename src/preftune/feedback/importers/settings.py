@@ -1,4 +1,4 @@
-"""The settings of a tool's project: Label Studio's labelling configuration (XML) and Potato's `config.yaml`."""
+"""Project settings of annotation tools: Label Studio's labeling configuration (XML) and Potato's `config.yaml`."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ ENDINGS = (".xml", ".yaml", ".yml")
 
 @dataclass(slots=True)
 class Settings:
-    """What the settings say."""
+    """The parsed settings of a tool's project."""
 
     objects: dict[str, str] = field(default_factory=dict)
-    """Label Studio: the data's column that each object on the page shows."""
+    """Label Studio: the data column that each object on the page displays."""
     controls: dict[str, list[str]] = field(default_factory=dict)
-    """Label Studio: the objects that each control is about, in the order of the page."""
+    """Label Studio: the objects that each control refers to, in page order."""
     potato: Mapping[str, Any] = field(default_factory=dict)
     columns: Mapping[str, str] = field(default_factory=dict)
-    """The columns of the data that the user named: {"prompt": "topic"}."""
+    """The user's column mapping, such as `{"prompt": "topic"}`."""
 
 
 def read_settings(files: Sequence[Path], columns: Mapping[str, str]) -> Settings:
-    """The settings in these files. Raises UserError for one that cannot be read."""
+    """Parse settings files. Raises UserError if one cannot be read."""
     settings = Settings(columns=columns)
     for file in files:
         text = file.read_text(encoding="utf-8-sig")
@@ -47,14 +47,14 @@ def read_settings(files: Sequence[Path], columns: Mapping[str, str]) -> Settings
 
 
 class _Page(HTMLParser):
-    """Reads the tags of a labelling configuration. This parser expands no entities of the file's own."""
+    """Parses the tags of a labeling configuration. Unlike an XML parser, it does not expand custom entities."""
 
     def __init__(self, settings: Settings) -> None:
         super().__init__()
         self._settings = settings
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        """Objects have a value such as `$answer1`, controls say what they are about."""
+        """Record an object, which has a value such as `$answer1`, or a control, which names its objects."""
         values = {name: value or "" for name, value in attrs}
         if values.get("toname"):
             self._settings.controls[values.get("name", "")] = [name.strip() for name in values["toname"].split(",")]

@@ -1,1 +1,1 @@
-"""Commands of Preftune that work in the background, as the web app starts them, and the list of all runs."""
+"""Launching and tracking work: background jobs as the web app starts them, and the list of all runs."""

@@ -1,14 +1,14 @@
-"""Jobs in the background: commands of Preftune in processes of their own, which go on when the program that started them ends.
+"""Background jobs: Preftune commands in detached processes, which outlive the program that started them.
 
-One job at a time works on a machine; another one waits for its turn. A job's folder holds:
+One job runs on a machine at a time, and the others queue. A job's folder holds:
 
-- `job.json`: what it does and how far it is. Only the job's own process writes it once it has started.
-- `job.lock`: held by the job's processes. No lock, no job: so the state is true after a crash, a kill or a reboot.
-- `job.stop`: somebody asked it to stop.
-- `job.txt`: what the commands print.
-- `job.told`: what the present command tells this program: its progress and its mistakes.
+- `job.json`: its commands and state. Once the job has started, only its process writes this file.
+- `job.lock`: held by the job's processes. No lock means no job, so the state is correct after a crash, kill or reboot.
+- `job.stop`: exists if a stop was requested.
+- `job.txt`: the commands' output.
+- `job.told`: progress and errors that the current command reports to this module.
 
-Keys in the environment reach the commands and are never written.
+API keys in the environment are passed on to the commands and never written to disk.
 """
 
 from __future__ import annotations
@@ -36,9 +36,13 @@ from preftune.runs.durable import is_locked, replace_file
 from preftune.runs.progress import TOLD, Text, told
 from preftune.runs.signals import interrupts_wait, let_interrupts_in
 
-JOB_FILE, LOCK_FILE, STOP_FILE, OUTPUT_FILE, TOLD_FILE = "job.json", "job.lock", "job.stop", "job.txt", "job.told"
+JOB_FILE = "job.json"
+LOCK_FILE = "job.lock"
+STOP_FILE = "job.stop"
+OUTPUT_FILE = "job.txt"
+TOLD_FILE = "job.told"
 SHOWN = 2**15
-"""Bytes of the output that are shown, from its end."""
+"""Number of bytes at the end of the output that are shown."""
 CRASHED = "The job's process is gone: it was killed, or the machine was restarted."
 KILLED = "The process was killed. Most likely the memory ran out: close other programs, or choose a smaller model."
 
@@ -46,7 +50,7 @@ State = Literal["waiting", "running", "finished", "failed", "stopped", "crashed"
 
 
 class _Record(BaseModel):
-    """`job.json`."""
+    """The content of `job.json`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -55,13 +59,13 @@ class _Record(BaseModel):
     commands: tuple[tuple[str, ...], ...]
     details: dict[str, Any] = {}
     directory: str
-    """Where the commands run: paths in them may be relative."""
+    """The commands' working directory; their paths may be relative."""
     created: float
     state: State = "waiting"
     finished: int = 0
-    """Commands that are finished."""
+    """Number of finished commands."""
     started: float | None = None
-    """When it first had its turn."""
+    """When it first left the queue."""
     ended: float | None = None
     error: Text = ""
     """What went wrong, in one line."""
@@ -69,7 +73,7 @@ class _Record(BaseModel):
 
 @dataclass(frozen=True)
 class JobProgress:
-    """What a command is doing, how much of it is done, and the seconds that it still takes."""
+    """A command's current activity, how much of it is done, and the estimated seconds left."""
 
     what: str
     done: int
@@ -78,31 +82,33 @@ class JobProgress:
 
 
 class BackgroundJob(_Record):
-    """A job as it is now."""
+    """The current status of a job."""
 
     folder: Path
     stopping: bool
-    """Whether it was asked to stop and still saves."""
+    """Whether a stop was requested and the job is still saving."""
 
     @property
     def step(self) -> int:
-        """The number of the command that runs, from 1."""
+        """The 1-based index of the current command."""
         return min(self.finished + 1, self.steps)
 
     @property
     def steps(self) -> int:
-        """How many commands it has."""
+        """The number of commands."""
         return len(self.commands)
 
     @property
     def active(self) -> bool:
-        """Whether a process works on it or waits for its turn."""
+        """Whether the job is running or queued."""
         return self.state in ("waiting", "running")
 
     @property
     def seconds(self) -> float:
-        """How long it works on its present command."""
-        return time.time() - (self.folder / JOB_FILE).stat().st_mtime if self.state == "running" else 0.0
+        """How long the current command has been running."""
+        if self.state != "running":
+            return 0.0
+        return time.time() - (self.folder / JOB_FILE).stat().st_mtime
 
     @property
     def output(self) -> str:
@@ -111,19 +117,23 @@ class BackgroundJob(_Record):
 
     @property
     def progress(self) -> JobProgress | None:
-        """How far the command is, as it told last."""
-        lines = told(self.folder / TOLD_FILE, "done") if self.active else []
-        steps = [one for one in lines if one["what"] == "steps"]
-        last = (
-            steps[-1:] if steps and steps[-1]["done"] != steps[-1]["total"] else lines[-1:]
-        )  # evaluations between the steps have lines too
-        return JobProgress(**last[0]) if last else None
+        """The progress that the current command last reported."""
+        if not self.active:
+            return None
+        reports = told(self.folder / TOLD_FILE, "done")
+        if not reports:
+            return None
+        # Evaluations between training steps report progress too. Show the steps until they are finished.
+        steps = [report for report in reports if report["what"] == "steps"]
+        if steps and steps[-1]["done"] != steps[-1]["total"]:
+            return JobProgress(**steps[-1])
+        return JobProgress(**reports[-1])
 
 
 def start(folder: Path, title: str, commands: Sequence[Sequence[str]], details: Mapping[str, Any] = {}) -> None:
-    """Start a job: each command is the words after `preftune`, and they run one after the other. Returns at once.
+    """Start a job and return immediately. Each command is the arguments after `preftune`; they run in sequence.
 
-    `details` are plain data for who shows the job. Raises UserError if a job works in this folder.
+    `details` is plain data for whatever displays the job. Raises UserError if a job is already active in this folder.
     """
     folder.mkdir(parents=True, exist_ok=True)
     words = tuple(tuple(command) for command in commands)
@@ -132,38 +142,43 @@ def start(folder: Path, title: str, commands: Sequence[Sequence[str]], details: 
 
 
 def go_on(folder: Path) -> None:
-    """Start a job again that was stopped, failed or crashed. Its finished commands are skipped, a training resumes."""
+    """Resume a stopped, failed or crashed job. Finished commands are skipped, and training resumes."""
     _launch(folder, _read(folder).model_copy(update={"state": "waiting", "ended": None, "error": ""}))
 
 
 def stop(folder: Path) -> None:
-    """Ask a job to end, as Ctrl-C does: a training saves first. Asked a second time, it ends at once."""
+    """Interrupt a job as Ctrl-C does, so that training saves first. A second request ends it immediately."""
     if not job(folder).active:
         raise UserError("this job is not running", where=folder.name)
     holder, _, host = (folder / LOCK_FILE).read_text().partition(" ")
     if holder and host != socket.gethostname():
         raise UserError(t("this job is on another machine: {host}", host), where=folder.name, fix="Stop it there.")
     (folder / STOP_FILE).touch()
-    if holder:  # else it is just starting, and sees the file
+    if holder:  # otherwise it is just starting, and will see the stop file
         with suppress(ProcessLookupError):
-            os.killpg(int(holder), signal.SIGINT)  # while a process of the group lives, nobody else has its number
+            os.killpg(int(holder), signal.SIGINT)  # the id is not reused while any process of the group is alive
 
 
 def job(folder: Path) -> BackgroundJob:
-    """The job in a folder. Raises UserError where there is none."""
-    active = is_locked(folder / LOCK_FILE)  # first: a job writes its end before it lets go
-    record, asked = _read(folder), (folder / STOP_FILE).exists()
-    state, error = record.state, record.error
+    """Load the job in a folder. Raises UserError if there is none."""
+    active = is_locked(folder / LOCK_FILE)  # checked first: a job writes its final state before releasing the lock
+    record = _read(folder)
+    stop_requested = (folder / STOP_FILE).exists()
+    state = record.state
+    error = record.error
     if active and state not in ("waiting", "running"):
-        state, error = "running", ""  # its process still ends; only then it can be started again
+        # Its process is still exiting, and the job cannot be restarted until it has.
+        state = "running"
+        error = ""
     elif state in ("waiting", "running") and not active:
-        state, error = ("stopped", "") if asked else ("crashed", CRASHED)
-    now = {"state": state, "error": error, "folder": folder, "stopping": asked and state in ("waiting", "running")}
-    return BackgroundJob.model_construct(**dict(record) | now)
+        state, error = ("stopped", "") if stop_requested else ("crashed", CRASHED)
+    stopping = stop_requested and state in ("waiting", "running")
+    current = {"state": state, "error": error, "folder": folder, "stopping": stopping}
+    return BackgroundJob.model_construct(**dict(record) | current)
 
 
 def is_busy() -> bool:
-    """Whether a job works on this machine."""
+    """Return whether a job is running on this machine."""
     return is_locked(_machine_lock())
 
 
@@ -172,7 +187,7 @@ def _machine_lock() -> Path:
 
 
 def _launch(folder: Path, record: _Record) -> None:
-    """Start the process that runs the commands. It inherits the lock, so there is no moment in which nobody holds it."""
+    """Spawn the process that runs the commands. It inherits the lock, so the lock is held without a gap."""
     with open(folder / LOCK_FILE, "a+") as lock, open(folder / OUTPUT_FILE, "ab") as output:
         _take(lock, folder)
         lock.truncate(0)
@@ -196,14 +211,14 @@ def _launch(folder: Path, record: _Record) -> None:
                 pass_fds=[lock.fileno()],
             )
         lock.write(f"{process.pid} {socket.gethostname()}")
-    threading.Thread(target=process.wait, daemon=True).start()  # else it would stay as a zombie
+    threading.Thread(target=process.wait, daemon=True).start()  # reap it, or it would stay a zombie
 
 
 def _take(lock: IO[str], folder: Path) -> None:
     for _ in range(50):
         try:
             return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:  # a job, or somebody who looks whether there is one
+        except BlockingIOError:  # held by a job, or briefly by a status check
             time.sleep(0.01)
     raise UserError("this job is running already", where=folder.name)
 
@@ -223,7 +238,7 @@ def _write(folder: Path, record: _Record) -> None:
 
 
 def _read_output(file: Path, start: int = 0) -> str:
-    """The end of what was printed after `start`. Of a line that was written over and over, as progress bars are, its last state."""
+    """Return the tail of the output after byte `start`. Of an overwritten line (a progress bar), keep the last state."""
     if not file.exists():
         return ""
     with file.open("rb") as content:
@@ -232,19 +247,19 @@ def _read_output(file: Path, start: int = 0) -> str:
     return "\n".join(line.rstrip("\r").rpartition("\r")[2] for line in text.split("\n")).strip("\n")
 
 
-# --- in the job's own process -----------------------------------------------------------------------------------------------
+# --- Code that runs in the job's process ---
 
 
 def _work(folder: Path, lock: int) -> None:
-    """Wait for the machine, then run the commands that are not finished."""
+    """Wait for the machine lock, then run the unfinished commands."""
     record = _read(folder)
-    asked = (folder / STOP_FILE).exists
+    stop_requested = (folder / STOP_FILE).exists
 
     def end(state: State, error: str = "") -> None:
         _write(folder, record.model_copy(update={"state": state, "error": error, "ended": time.time()}))
 
     def interrupted(number: int, _: object) -> None:
-        (folder / STOP_FILE).touch()  # a shutdown of the machine is no crash either
+        (folder / STOP_FILE).touch()  # so that a shutdown of the machine does not count as a crash
         if record.state == "waiting":
             end("stopped")
             os._exit(0)
@@ -252,7 +267,7 @@ def _work(folder: Path, lock: int) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, interrupted)
     let_interrupts_in()
-    if asked():
+    if stop_requested():
         return end("stopped")
     cache_home().mkdir(parents=True, exist_ok=True)
     with open(_machine_lock(), "a") as machine:
@@ -260,30 +275,33 @@ def _work(folder: Path, lock: int) -> None:
         record = record.model_copy(update={"state": "running", "started": record.started or time.time()})
         _write(folder, record)
         for command in record.commands[record.finished :]:
-            if asked():
+            if stop_requested():
                 return end("stopped")
-            before = (folder / OUTPUT_FILE).stat().st_size
-            arguments, file = [sys.executable, "-P", "-m", "preftune", *command], folder / TOLD_FILE
+            output_start = (folder / OUTPUT_FILE).stat().st_size
+            arguments = [sys.executable, "-P", "-m", "preftune", *command]
+            file = folder / TOLD_FILE
             file.unlink(missing_ok=True)
             with interrupts_wait():
                 environment = {**os.environ, TOLD: str(file.resolve())}
                 process = subprocess.Popen(
                     arguments, stdin=subprocess.DEVNULL, env=environment, pass_fds=[lock, machine.fileno()]
                 )
-            if asked():  # while it was being started
+            if stop_requested():  # while the command was being started
                 process.send_signal(signal.SIGINT)
-            if code := process.wait():
-                return end("stopped") if asked() else end("failed", _mistake(code, folder, before))
+            code = process.wait()
+            if code:
+                return end("stopped") if stop_requested() else end("failed", _mistake(code, folder, output_start))
             record = record.model_copy(update={"finished": record.finished + 1})
             _write(folder, record)
         end("finished")
 
 
 def _mistake(code: int, folder: Path, start: int) -> str:
-    """What went wrong in a command, whose output begins at `start`."""
+    """Return a one-line error message for a failed command whose output begins at byte `start`."""
     if code == -signal.SIGKILL:
         return KILLED
-    if errors := told(folder / TOLD_FILE, "error"):
+    errors = told(folder / TOLD_FILE, "error")
+    if errors:
         return from_json(errors[-1]["error"])
     lines = _read_output(folder / OUTPUT_FILE, start).split("\n")
     last = next((" ".join(line.split())[:500] for line in reversed(lines) if line.strip()), "")

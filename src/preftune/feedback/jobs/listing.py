@@ -1,4 +1,7 @@
-"""Training runs and background jobs of a folder in one list, whoever started them. Everything is read from their files. No torch."""
+"""List, stop, resume and delete the training runs and background jobs in a folder.
+
+Everything is read from their files, whoever started them. This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +27,11 @@ from preftune.runs.manifest import RUN_FILE, RunManifest, read_manifest
 from preftune.runs.metrics import METRICS_FILE, MetricsReader, last_row
 
 DEEP = 4
-"""Folders below that of the runs in which runs are looked for."""
+"""How many folder levels are searched for runs."""
 DELETED = ".deleted-"
-"""Names of folders begin so while their files are being removed."""
+"""Name prefix of folders that are being deleted."""
 _STATES = {"interrupted": "stopped", "stopped": "failed"}
-"""What `run.json` calls a run that somebody stopped, and one that ended because of numbers that are not finite."""
+"""Maps `run.json`'s statuses for a run stopped by the user, and for one stopped by non-finite values, to list states."""
 NOT_FINITE = "Training became unstable: the loss was no finite number. Start again with a lower learning rate."
 
 
@@ -37,7 +40,7 @@ class Entry:
     """A training run, a background job, or both: a training that runs as a job."""
 
     name: str
-    """Its folder, from that of all runs."""
+    """Its folder, relative to the runs folder."""
     folder: Path
     run: RunManifest | None
     job: BackgroundJob | None
@@ -45,24 +48,28 @@ class Entry:
 
     @property
     def title(self) -> str:
-        """What somebody called it, else its folder; where that only says the method, as with recipes, also the day."""
-        if self.job or self.run is None:
-            return self.job.title if self.job else self.name
-        method = self.run.method
-        if (number := re.fullmatch(rf"{re.escape(method)}[-_]?(\d*)", self.name)) is None:
+        """The job's title, or else the folder name. A name that is just the method (as for recipes) gets the date."""
+        if self.job:
+            return self.job.title
+        if self.run is None:
             return self.name
-        name = f"{method.upper() if len(method) < 6 else method.capitalize()} {number[1]}".strip()
+        method = self.run.method
+        number = re.fullmatch(rf"{re.escape(method)}[-_]?(\d*)", self.name)
+        if number is None:
+            return self.name
+        label = method.upper() if len(method) < 6 else method.capitalize()
+        name = f"{label} {number[1]}".strip()
         return t("{name}, {day}", name=name, day=written(date.fromtimestamp(self.began)))
 
     @cached_property
     def state(self) -> str:
-        """waiting, running, finished, stopped, failed or crashed; damaged if its files cannot be read."""
+        """One of waiting, running, finished, stopped, failed or crashed; damaged if its files cannot be read."""
         if self.damaged or (self.run is None and self.job is None):
             return "damaged"
         if self.job and self.job.active:
             return self.job.state
         held = self.run is not None and is_held(self.folder)
-        run = read_manifest(self.folder) if self.run else None  # it may have ended since
+        run = read_manifest(self.folder) if self.run else None  # read again: it may have ended in the meantime
         if run is None or (self.job and not held and run.status != "finished"):
             assert self.job
             return self.job.state
@@ -72,7 +79,7 @@ class Entry:
 
     @property
     def active(self) -> bool:
-        """Whether a process works on it or waits for its turn."""
+        """Whether it is running or queued."""
         return self.state in ("waiting", "running")
 
     @property
@@ -82,23 +89,27 @@ class Entry:
             return NOT_FINITE
         if self.state == "crashed":
             return background.CRASHED
-        return self.job.error if self.job and self.state == "failed" else ""
+        if self.job and self.state == "failed":
+            return self.job.error
+        return ""
 
     @property
     def began(self) -> float:
-        """When it was first started, in seconds since 1970."""
+        """The Unix time at which it was first started."""
         if self.job:
             return self.job.created
-        return datetime.fromisoformat(self.run.sessions[0].started).timestamp() if self.run else 0.0
+        if self.run:
+            return datetime.fromisoformat(self.run.sessions[0].started).timestamp()
+        return 0.0
 
     @property
     def when(self) -> str:
-        """The same as people write it."""
+        """The start time, formatted for display."""
         return f"{datetime.fromtimestamp(self.began):%Y-%m-%d %H:%M}"
 
     @property
     def changed(self) -> float:
-        """When it last did anything."""
+        """The Unix time of its last activity."""
         files = [self.folder / name for name in (JOB_FILE, RUN_FILE, METRICS_FILE)]
         return max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
 
@@ -115,16 +126,20 @@ class Entry:
 
     @property
     def held_out(self) -> dict[str, Any]:
-        """The newest evaluation on records that the model did not learn from; empty if there is none."""
+        """The newest evaluation on held-out records; empty if there is none."""
         return next((row for row in reversed(self.metrics) if row["kind"] == "eval"), {})
 
     @property
     def preparing(self) -> int:
-        """In which of the three parts before its first step a training is: it loads the data and the model, writes the responses from
-        before, or is evaluated. 0 later."""
+        """The setup phase before the first step, or 0 afterwards.
+
+        Phase 1 loads the data and the model, 2 samples the baseline responses, and 3 is the initial evaluation.
+        """
         if self.metrics:
             return 0
-        return 1 if self.run is None else 3 if (self.folder / RESPONSES_FILE).exists() else 2
+        if self.run is None:
+            return 1
+        return 3 if (self.folder / RESPONSES_FILE).exists() else 2
 
     @property
     def model(self) -> Path | None:
@@ -134,20 +149,20 @@ class Entry:
 
 @lru_cache(maxsize=16)
 def _reader(file: Path) -> MetricsReader:
-    """The reader of a run's metrics, kept because the page of a run asks every few seconds."""
+    """Return the reader of a run's metrics. It is cached because the run's page polls every few seconds."""
     return MetricsReader(file)
 
 
 def entries(root: Path) -> list[Entry]:
-    """All runs and jobs below a folder, the one that changed last first."""
+    """List all runs and jobs below a folder, most recently active first."""
     files = [path for depth in range(1, DEEP + 1) for path in root.glob("/".join(["*"] * depth + [RUN_FILE]))]
     folders = {path.parent for path in (*files, *root.glob(f"*/{JOB_FILE}"))}
-    shown = [folder for folder in folders if not folder.name.startswith(DELETED)]
-    return sorted((_read(root, folder) for folder in shown), key=lambda one: (-one.changed, one.name))
+    visible = [folder for folder in folders if not folder.name.startswith(DELETED)]
+    return sorted((_read(root, folder) for folder in visible), key=lambda run: (-run.changed, run.name))
 
 
 def entry(root: Path, name: str) -> Entry:
-    """The run or job of that name. Nothing outside `root` can be named. Raises UserError where there is none."""
+    """Return the run or job with this name, which must be inside `root`. Raises UserError if there is none."""
     root = root.resolve()
     folder = (root / name.replace("\0", "")).resolve()
     if root not in folder.parents or not any((folder / file).is_file() for file in (RUN_FILE, JOB_FILE)):
@@ -156,7 +171,7 @@ def entry(root: Path, name: str) -> Entry:
 
 
 def stop(one: Entry) -> None:
-    """Ask a run or job to save and end, as Ctrl-C does. Asked a second time, it ends at once."""
+    """Ask a run or job to save and stop, as Ctrl-C does. A second request ends it immediately."""
     if one.job and one.job.active:
         return background.stop(one.folder)
     if one.run is None or one.state != "running":
@@ -168,7 +183,7 @@ def stop(one: Entry) -> None:
 
 
 def go_on(one: Entry) -> None:
-    """Continue what was stopped, failed or crashed."""
+    """Resume a stopped, failed or crashed job."""
     if one.job is None:
         fix = "Give the command again with which it was started: it continues."
         raise UserError("this run was started in a terminal", where=one.name, fix=fix)
@@ -177,22 +192,25 @@ def go_on(one: Entry) -> None:
 
 
 def delete(one: Entry) -> None:
-    """Remove a run or job with its model."""
+    """Delete a run or job, including its model."""
     if one.active:
         raise UserError("this run is still going on", where=one.name, fix="Stop it first.")
     hidden = one.folder.with_name(f"{DELETED}{one.folder.name}-{time.time_ns()}")
-    one.folder.rename(hidden)  # at once: a model can have many gigabytes
+    one.folder.rename(hidden)  # hide it immediately, because deleting a model of many gigabytes takes time
     shutil.rmtree(hidden, ignore_errors=True)
 
 
 def _read(root: Path, folder: Path) -> Entry:
-    name, damaged = str(folder.relative_to(root)), False
+    damaged = False
+    run = None
+    job = None
     try:
         run = read_manifest(folder)
     except UserError:
-        run, damaged = None, True
+        damaged = True
     try:
-        job = background.job(folder) if (folder / JOB_FILE).exists() else None
+        if (folder / JOB_FILE).exists():
+            job = background.job(folder)
     except UserError:
-        job, damaged = None, True
-    return Entry(name, folder, run, job, damaged)
+        damaged = True
+    return Entry(str(folder.relative_to(root)), folder, run, job, damaged)
