@@ -38,8 +38,8 @@ from preftune.home import cache_home
 from preftune.language import t
 
 Aggregate = Literal["soft", "majority", "weighted", "adjudicated"]
-"""How the annotations of an item are combined: soft labels (the share of votes), majority vote (ties are dropped), votes
-weighted by annotator reliability, or the adjudicator's verdict with majority vote as the fallback."""
+"""How the annotations of an item are combined: soft labels (the share of votes), majority vote (ties are dropped),
+votes weighted by annotator reliability, or the adjudicator's verdict with majority vote as the fallback."""
 
 PRIOR_VOTES = 5
 """Prior on an annotator's reliability: this many pseudo-votes, three quarters of which agree with the majority."""
@@ -482,7 +482,8 @@ def _judged(annotation: Judgement) -> dict[str, Any]:
     prompt = "\n\n".join(f"{turn.role}: {turn.content}" for turn in turns)
     if len(turns) == 1:
         prompt = turns[0].content
-    context = "\n\n".join(text for turn in stored_turns if FACTS in turn.extra for text in passages_in(turn))
+    context_turns = [turn for turn in stored_turns if FACTS in turn.extra]
+    context = "\n\n".join(text for turn in context_turns for text in passages_in(turn))
     responses = {f"response_{letter}": text for letter, text in zip(LETTERS, annotation.texts, strict=False)}
     models = {f"model_{letter}": model for letter, model in zip(LETTERS, annotation.models, strict=False)}
     return {"prompt": prompt, **responses, **models, "facts": context or None, "item": annotation.item_id}

@@ -246,7 +246,7 @@ def _text(form: Form, name: str) -> str:
 
 
 _ANY = {"comments": False}
-"""Options of every kind. With `comments`, annotators may explain what should improve and correct a compared response."""
+"""Options of every kind. With `comments`, annotators may say what should improve and correct a compared response."""
 _BESIDES = {"attributes": [], "scale": 5, "labels": [], **_ANY}
 """Options of comparisons. With `attributes`, annotators also rate each response, as in a `rate` task."""
 KINDS = {

@@ -266,7 +266,7 @@ def change_password(
 
 
 def _password_of(engine: Engine, person: int) -> str | None:
-    """Return a person's password hash. Hashes are salted, so only accounts copied by `open_linked_session` share one."""
+    """Return a person's password hash. It is salted, so only accounts copied by `open_linked_session` share one."""
     with engine.connect() as connection:
         return connection.scalar(select(persons.c.password).where(persons.c.id == person))
 

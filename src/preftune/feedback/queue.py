@@ -178,7 +178,7 @@ def set_counted(connection: Connection, person: int, counted: bool) -> None:
 
 
 def disagree(kind: str, values: Iterable[Mapping[str, Any]]) -> bool:
-    """Return whether any two annotations of an item contradict each other. In comparisons only the preference counts."""
+    """Return whether two annotations of an item contradict each other. In comparisons only the preference counts."""
     is_comparison = kind in ("pair", "rank")
     labels: dict[Any, list[float]] = defaultdict(list)
     for value in values:
@@ -200,7 +200,9 @@ def disputed(connection: Connection, among: Collection[int] | None = None) -> li
     finished = _finished(connection)
     _compare(connection, finished)
     cache = _compared[connection.engine]
-    return [row.id for row in finished if cache[row.id][1] and (among is None or row.task in among)]
+    if among is not None:
+        finished = [row for row in finished if row.task in among]
+    return [row.id for row in finished if cache[row.id][1]]
 
 
 def compare_votes(engine: Engine) -> None:

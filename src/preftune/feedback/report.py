@@ -210,7 +210,10 @@ def report_of(
     """
     comparisons = battles(votes)
     compared_models = [set(vote.models) - {None} for vote in votes if vote.kind in ("pair", "rank")]
-    votes_per_model = Counter(name for names in compared_models if len(names) > 1 for name in names)
+    votes_per_model = Counter[str | None]()
+    for names in compared_models:
+        if len(names) > 1:
+            votes_per_model.update(names)
     components = groups(comparisons)
     labels = _said(votes)
     prompt_keys = questions(votes)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import chain
@@ -130,7 +130,7 @@ class UploadContent(RowsRead):
 def read(
     upload: Upload, most: int | None = None, kind: str = "", read_as: Mapping[str, ReadAs] | None = None
 ) -> UploadContent:
-    """Parse an upload according to its choices: `sheet`, `encoding`, and each of `tables`' `heading` and column `roles`.
+    """Parse an upload with its choices: `sheet`, `encoding`, and each of `tables`' `heading` and column `roles`.
 
     At most `most` rows of each file are parsed. If `kind` is a task kind, no annotations are read; if it is
     `IMPORT_KIND`, only annotations are. With `read_as`, format detection is skipped.
@@ -147,7 +147,7 @@ def read(
     valid_rows = [row for _, row in chain(*by_file.values()) if isinstance(row, Mapping)]
     is_table = all(not isinstance(value, list | Mapping) for row in valid_rows[:20] for value in row.values())
     chosen_roles = _placed(table_choices.get("roles", {}), columns) if is_table else {}
-    open_questions: Sequence[str] = ()
+    open_questions: Iterable[str] = ()
     if chosen_roles:
         roles = chosen_roles
         parsed = _read(_with_roles(by_file, roles), settings, kind, problems, fields_of(roles), read_as or {})

@@ -145,7 +145,7 @@ def keep(engine: Engine, files: Iterable[tuple[str, IO[bytes]]], choices: Mappin
 
 
 def _unpacked(name: str, content: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]:
-    """Yield the tables and images in a zip archive with their paths. Raises UserError if it is unreadable or too large."""
+    """Yield a zip archive's tables and images with their paths. Raises UserError if it is unreadable or too large."""
     try:
         # Names with the UTF-8 flag are always decoded correctly. The others are read as cp437, so guess their encoding.
         with zipfile.ZipFile(content) as archive:

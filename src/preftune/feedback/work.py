@@ -42,7 +42,7 @@ AGAIN = ("value", "comment", "seconds", "guideline")
 LEASE = 1800.0
 """Seconds for which an item stays reserved for the annotator who opened it."""
 AHEAD = 120.0
-"""Seconds for which a prefetched item is reserved. It is short, so that the item is soon free if the annotator stops."""
+"""Seconds for which a prefetched item is reserved. It is short, to free the item soon if the annotator stops."""
 
 
 @dataclass(frozen=True, slots=True)

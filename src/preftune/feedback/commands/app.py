@@ -1,4 +1,4 @@
-"""`preftune app` and `preftune feedback demo`: the web app."""
+"""`preftune app` and `preftune feedback demo`: start the annotation web app."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import typer
 from preftune.cli.commands import command
 from preftune.cli.console import say
 from preftune.errors import UserError
-from preftune.feedback.commands import PROJECT, require, require_port
+from preftune.feedback.commands import PROJECT
+from preftune.feedback.requirements import require, require_port
 from preftune.language import t
 
 if TYPE_CHECKING:
@@ -21,9 +22,7 @@ if TYPE_CHECKING:
 @command("preftune app", "preftune app ./project --port 8080")
 def app(
     project: Annotated[str, typer.Argument(help="Folder of the project, or a postgresql:// URL.")] = PROJECT,
-    host: Annotated[
-        str, typer.Option(help="Address to listen on; other than this machine's own needs HTTPS.")
-    ] = "127.0.0.1",
+    host: Annotated[str, typer.Option(help="Address to listen on; anything but localhost needs HTTPS.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=1, max=65535, help="Port to listen on.")] = 8000,
     chat: Annotated[
         list[str] | None,
@@ -31,7 +30,7 @@ def app(
             metavar="MODEL", help="Let people chat with two hidden models: folders, Hub ids, or https://HOST/v1#MODEL."
         ),
     ] = None,
-    runs: Annotated[Path, typer.Option(help="Folder of your trainings and their models.")] = Path("runs"),
+    runs: Annotated[Path, typer.Option(help="Folder of your training runs and their models.")] = Path("runs"),
     certificate: Annotated[Path | None, typer.Option(help="TLS certificate (PEM), for HTTPS.")] = None,
     key: Annotated[Path | None, typer.Option(help="Its private key (PEM).")] = None,
     insecure_http: Annotated[
@@ -39,10 +38,10 @@ def app(
     ] = False,
     no_browser: Annotated[bool, typer.Option("--no-browser", help="Do not open a browser.")] = False,
     no_training: Annotated[
-        bool, typer.Option("--no-training", help="Let nobody start trainings here, for a shared server.")
+        bool, typer.Option("--no-training", help="Disable training in the app, for a shared server.")
     ] = False,
 ) -> None:
-    """Open the web app: people judge responses, and a model learns from it."""
+    """Open the web app: people annotate responses, and a model is trained on their feedback."""
     require("fastapi", "uvicorn", "sqlalchemy")
     import ipaddress
     import shlex
@@ -55,18 +54,16 @@ def app(
     from preftune.feedback.database import open_database
     from preftune.runs.manifest import redact
 
-    local = host == "localhost" or (
-        (host.replace(".", "").isdigit() or ":" in host) and ipaddress.ip_address(host).is_loopback
-    )
+    is_ip_address = host.replace(".", "").isdigit() or ":" in host
+    local = host == "localhost" or (is_ip_address and ipaddress.ip_address(host).is_loopback)
     if not local and certificate is None and not insecure_http:
         fix = "Give --certificate and --key, or --insecure-http if a proxy in front of it has HTTPS."
         raise UserError("passwords would travel unprotected", where=f"--host {host}", fix=fix)
     speakers = _speakers(chat) if chat else {}
     require_port(host, port)
     engine = open_database(project)
-    command = shlex.join(
-        ["preftune", *redact(sys.argv[1:])]
-    )  # pages show it, and a database's address may have a password
+    # Pages display the command, and a database URL may contain a password.
+    command = shlex.join(["preftune", *redact(sys.argv[1:])])
     site = create_apps(
         engine,
         secure=certificate is not None,
@@ -76,21 +73,26 @@ def app(
         command=command,
         port=port if local else None,
     )
-    address = f"{'https' if certificate else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
+    scheme = "https" if certificate else "http"
+    url_host = f"[{host}]" if ":" in host else host
+    address = f"{scheme}://{url_host}:{port}"
     names = site.names()
     if people.first_admin(engine) is not None:
-        address += "/projects" if len(names) > 1 else ""
+        if len(names) > 1:
+            address += "/projects"
         say(t("Open {address}", address))
     else:
         address = f"{address}/join/{people.invite_first(engine)}"
         say(t("Open this link once to become the administrator:\n{address}", address))
-    for name in names if local else ():
-        try:
-            if (network := site.app(name).state.network).wanted:
-                say(t("People in your network can judge at {address}", network.listen()[0]))
-        except UserError as error:
-            say(t("People in your network cannot judge: {error}", error))
-    if not local and not no_training:
+    if local:
+        for name in names:
+            try:
+                network = site.app(name).state.network
+                if network.wanted:
+                    say(t("People in your network can judge at {address}", network.listen()[0]))
+            except UserError as error:
+                say(t("People in your network cannot judge: {error}", error))
+    elif not no_training:
         say(t("Administrators can start trainings on this machine. To forbid it: --no-training"))
     if local and not no_browser and _has_browser():
         threading.Thread(target=_open_browser, args=(host, port, address), daemon=True).start()
@@ -100,7 +102,7 @@ def app(
 
 
 def _has_browser() -> bool:
-    """Whether somebody sits at this machine's screen: not over SSH, in a container, or where the output goes to a file."""
+    """Return whether a user is at this machine's screen: not over SSH, in a container, or with redirected output."""
     import os
     import sys
 
@@ -125,15 +127,15 @@ def _open_browser(host: str, port: int, address: str) -> None:
 
 
 def _speakers(models: list[str]) -> dict[str, Speaker]:
-    """The models that people chat with, by name."""
+    """Return the backends of the chat models, by name."""
     from preftune.feedback.app.speakers import speaker
 
-    found = dict(map(speaker, models))
-    if len(found) < max(2, len(models)):
+    backends = dict(map(speaker, models))
+    if len(backends) < max(2, len(models)):
         raise UserError(
             "two different models are needed", where="--chat", fix="Give --chat twice, with models of different names."
         )
-    return found
+    return backends
 
 
 def demo(

@@ -1,4 +1,4 @@
-"""`preftune feedback invite`, `people`, `token` and `withdraw`: who takes part in a project."""
+"""`preftune feedback invite`, `people`, `token` and `withdraw`: manage a project's accounts and API tokens."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import typer
 
 from preftune.cli.console import progress_console, results_console, say
 from preftune.errors import UserError
-from preftune.feedback.commands import PROJECT, Project, require
+from preftune.feedback.commands import PROJECT, Project
+from preftune.feedback.requirements import require
 from preftune.language import t
 
 Address = Annotated[str, typer.Option(help="Address at which people reach `preftune app`.")]
@@ -25,7 +26,7 @@ def invite(
     ] = False,
     address: Address = "http://127.0.0.1:8000",
 ) -> None:
-    """Invite people to judge: print a link for each, which works once."""
+    """Invite annotators: print a single-use link for each."""
     require("sqlalchemy")
     from preftune.feedback import people
     from preftune.feedback.database import open_database, open_existing
@@ -36,8 +37,9 @@ def invite(
         )
     if again:
         engine = open_existing(project)
-        known = {one.name: one.id for one in people.members(engine)}
-        if unknown := [name for name in names if name not in known]:
+        known = {member.name: member.id for member in people.members(engine)}
+        unknown = [name for name in names if name not in known]
+        if unknown:
             raise UserError(
                 t("nobody is called {unknown!r}", unknown[0]),
                 where=project,
@@ -46,15 +48,15 @@ def invite(
         invitations = [people.invite_again(engine, known[name], days=days) for name in names]
     else:
         invitations = people.invite_all(open_database(project), names, role, days=days)
-    for one in invitations:
-        say(f"{one.name}: {address.rstrip('/')}/join/{one.token}")
+    for invitation in invitations:
+        say(f"{invitation.name}: {address.rstrip('/')}/join/{invitation.token}")
     say(t("These links are shown only now."))
 
 
 def show_people(
     project: Annotated[str, typer.Argument(help="Folder of the project, or a postgresql:// URL.")] = PROJECT,
 ) -> None:
-    """List everybody with their role and how much they judged."""
+    """List all accounts with their role and number of annotations."""
     require("sqlalchemy")
     from rich.table import Table
 
@@ -62,29 +64,33 @@ def show_people(
     from preftune.feedback.people import members
 
     table = Table("name", "role", "judged", "skipped", "state")
-    for one in members(open_existing(project)):
-        state = t("withdrawn") if one.disabled else t("invited") if one.invited else ""
-        table.add_row(one.name, t(one.role), str(one.done), str(one.skipped), state)
+    for member in members(open_existing(project)):
+        state = ""
+        if member.disabled:
+            state = t("withdrawn")
+        elif member.invited:
+            state = t("invited")
+        table.add_row(member.name, t(member.role), str(member.done), str(member.skipped), state)
     results_console(markup=False).print(table)
 
 
 def token(
     name: Annotated[str, typer.Argument(help="What the token is for.", show_default=False)],
     project: Project = PROJECT,
-    revoke: Annotated[bool, typer.Option(help="End the tokens of this name instead.")] = False,
+    revoke: Annotated[bool, typer.Option(help="Revoke the tokens with this name instead.")] = False,
 ) -> None:
-    """Make a token with which a program uses the HTTP API."""
+    """Create a token for the HTTP API."""
     require("sqlalchemy")
     from preftune.feedback import people
     from preftune.feedback.database import open_existing
 
     engine = open_existing(project)
     if revoke:
-        valid = [one for one in people.all_tokens(engine) if one.name == name and one.revoked is None]
+        valid = [entry for entry in people.all_tokens(engine) if entry.name == name and entry.revoked is None]
         if not valid:
             raise UserError(t("there is no token called {name!r}", name), where=project)
-        for one in valid:
-            people.revoke_token(engine, one.id, None)
+        for entry in valid:
+            people.revoke_token(engine, entry.id, None)
         say(t("The token {name} works no more.", name))
         return
     admin = people.first_admin(engine)
@@ -103,7 +109,7 @@ def withdraw(
     project: Project = PROJECT,
     runs: Annotated[Path, typer.Option(help="Folder of your runs.")] = Path("runs"),
 ) -> None:
-    """Stop counting an annotator's judgements, and list the models that learned from them."""
+    """Exclude an annotator's annotations, and list the models that were trained on them."""
     require("sqlalchemy")
     from preftune.data.lineage import affected_runs
     from preftune.feedback import people
@@ -111,7 +117,7 @@ def withdraw(
     from preftune.feedback.people import members
 
     engine = open_existing(project)
-    known = {one.name: one for one in members(engine)}
+    known = {member.name: member for member in members(engine)}
     if name not in known:
         raise UserError(
             t("there is no annotator called {name!r}", name),
@@ -120,12 +126,11 @@ def withdraw(
         )
     people.set_disabled(engine, known[name].id, True, None)
     affected = affected_runs(runs, project_id(engine), people.judgements_by(engine, known[name].id))
-    say(
-        t("{name}'s {done} judgements count no more. ", name, known[name].done)
-        + (t("Models in {runs} to train again:", runs) if affected else t("No model in {runs} used them.", runs))
-    )
-    for one in affected:
-        about = (
-            t("uses the model of {run}", one.through) if one.through else t("learned from {n} of them", one.judgements)
-        )
-        say(t("  {run}: {about}", one.run, about))
+    summary = t("Models in {runs} to train again:", runs) if affected else t("No model in {runs} used them.", runs)
+    say(t("{name}'s {done} judgements count no more. ", name, known[name].done) + summary)
+    for run in affected:
+        if run.through:
+            reason = t("uses the model of {run}", run.through)
+        else:
+            reason = t("learned from {n} of them", run.judgements)
+        say(t("  {run}: {about}", run.run, reason))

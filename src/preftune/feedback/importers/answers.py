@@ -219,7 +219,7 @@ class Contents:
     """Reads the annotated content from the rows of one project, and records what each column was used for."""
 
     def __init__(self, rows: Sequence[Row], columns: Mapping[str, str], responses: Sequence[str] = ()) -> None:
-        """`columns` is the user's mapping. `responses` are columns known from the tool's settings; one may be a list."""
+        """`columns` is the user's mapping. `responses` are columns from the tool's settings; one may hold a list."""
         self._rows = rows
         self._columns = {field: column for field, column in columns.items() if not _is_response(field)}
         self._responses = tuple(column for field, column in columns.items() if _is_response(field)) or tuple(responses)

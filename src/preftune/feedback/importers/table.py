@@ -234,7 +234,7 @@ def of_example(example: Example, both_bad: bool = False) -> Iterator[Judgement]:
 
 
 def _as_people(outcomes: list[Outcome]) -> list[Outcome]:
-    """Give anonymous annotations of the same item distinct annotator names, assuming that different people made them."""
+    """Give anonymous annotations of an item distinct annotator names, assuming that different people made them."""
     votes = Counter[tuple[str, str]]()
     named: list[Outcome] = []
     for outcome in outcomes:

@@ -238,7 +238,7 @@ def _write(folder: Path, record: _Record) -> None:
 
 
 def _read_output(file: Path, start: int = 0) -> str:
-    """Return the tail of the output after byte `start`. Of an overwritten line (a progress bar), keep the last state."""
+    """Return the tail of the output after byte `start`. Overwritten lines (progress bars) keep their last state."""
     if not file.exists():
         return ""
     with file.open("rb") as content:

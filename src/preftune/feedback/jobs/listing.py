@@ -31,7 +31,7 @@ DEEP = 4
 DELETED = ".deleted-"
 """Name prefix of folders that are being deleted."""
 _STATES = {"interrupted": "stopped", "stopped": "failed"}
-"""Maps `run.json`'s statuses for a run stopped by the user, and for one stopped by non-finite values, to list states."""
+"""Display states for the `run.json` statuses of a run stopped by the user, and one stopped by non-finite values."""
 NOT_FINITE = "Training became unstable: the loss was no finite number. Start again with a lower learning rate."
 
 

@@ -1,4 +1,4 @@
-"""Pictures that people judge."""
+"""Add image storage."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -8,7 +8,7 @@ down_revision = "0005"
 
 
 def upgrade() -> None:
-    """Add their table."""
+    """Create the table of images."""
     op.create_table(
         "pictures",
         sa.Column("name", sa.String(), nullable=False),
@@ -18,5 +18,5 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Remove it."""
+    """Drop the table of images."""
     op.drop_table("pictures")
