@@ -1,4 +1,4 @@
-"""Open a project's database, SQLite in its folder or PostgreSQL by URL; copy it; log who changed what; work beside its server."""
+"""A project's database (SQLite or PostgreSQL): connection, locking, settings, backup, audit log, worker processes."""
 
 from __future__ import annotations
 
@@ -23,27 +23,39 @@ from sqlalchemy.exc import ArgumentError, DatabaseError
 from sqlalchemy.pool import StaticPool
 
 from preftune.errors import UserError
-from preftune.feedback.schema import VERSION, events, guidelines, items, judgements, links, persons, pictures, settings, tasks
+from preftune.feedback.schema import (
+    VERSION,
+    events,
+    guidelines,
+    items,
+    judgements,
+    links,
+    persons,
+    pictures,
+    settings,
+    tasks,
+)
 from preftune.language import t
 
 FILE = "feedback.sqlite"
 _POSTGRES = re.compile("^postgres://")
-"""How hosting services write the URLs of their databases."""
+"""The URL scheme that hosting services use."""
 SAFE_WAL = (3, 51, 3)
-"""Older versions of SQLite can damage a write-ahead log when two connections write at once."""
+"""Older versions of SQLite can corrupt a write-ahead log when two connections write at once."""
 LOCK = 0x70726566
-"""The number of the project's lock in PostgreSQL."""
+"""The id of the project's advisory lock in PostgreSQL."""
 SPLIT_SETTING = "split"
-"""The rule by which the project holds questions out. Projects of releases until c55b97f5 do not have it."""
+"""The setting that holds the project's train/held-out split rule. Projects from older releases do not have it."""
 FEW = 2000
-"""So many judgements are read sooner than a process starts."""
+"""Up to this many annotations, reading them takes less time than starting a process."""
 
 
 def open_database(project: str) -> Engine:
-    """The database of a project: a folder, which is created, the file of a backup, or a `postgresql://` URL. Its tables are created or
-    migrated.
+    """Open a project's database, and create or migrate its tables.
 
-    Raises UserError where the database cannot be reached or is newer than this version of Preftune.
+    `project` is a folder (created if necessary), a backup file, or a `postgresql://` URL.
+
+    Raises UserError if the database cannot be reached or is newer than this version of Preftune.
     """
     engine = _engine(project)
     try:
@@ -56,14 +68,18 @@ def open_database(project: str) -> Engine:
 
 
 def open_existing(project: str) -> Engine:
-    """As `open_database`, but a folder without a project is the user's mistake."""
+    """Like `open_database`, but raise UserError if the folder has no project."""
     if "://" not in project and not _file(project).is_file():
-        raise UserError("there is no feedback project in this folder", where=project, fix="Begin one with: preftune feedback add FILE")
+        raise UserError(
+            "there is no feedback project in this folder",
+            where=project,
+            fix="Begin one with: preftune feedback add FILE",
+        )
     return open_database(project)
 
 
 def address_of(engine: Engine) -> str:
-    """The project as commands take it. A password does not go into it but into the environment, where a command finds it."""
+    """Return the project's address for a command line. A password goes into the environment instead, as PGPASSWORD."""
     url = engine.url
     if url.get_backend_name() == "sqlite":
         file = Path(str(url.database))
@@ -75,60 +91,66 @@ def address_of(engine: Engine) -> str:
 
 @contextmanager
 def exclusive(engine: Engine) -> Iterator[Connection]:
-    """A transaction that no other one of these runs beside."""
+    """Open a transaction that holds the project-wide lock."""
     with engine.begin() as connection:
         lock(connection)
         yield connection
 
 
 def lock(connection: Connection) -> None:
-    """Wait until this transaction is the only one that holds the project's lock. SQLite gives every transaction the write lock."""
+    """Block until this transaction holds the project-wide lock. In SQLite, every transaction has the write lock."""
     if connection.dialect.name == "postgresql":
         connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({LOCK})")
 
 
 def insert_new(connection: Connection, table: Table) -> Any:
-    """An INSERT that may say `on_conflict_do_nothing`."""
-    return (sqlite if connection.dialect.name == "sqlite" else postgresql).insert(table)
+    """Build a dialect-specific INSERT, which supports `on_conflict_do_nothing`."""
+    dialect = sqlite if connection.dialect.name == "sqlite" else postgresql
+    return dialect.insert(table)
 
 
 def secret_key(engine: Engine) -> bytes:
-    """The project's own secret, from which random orders are derived."""
+    """Return the project's secret, from which random display orders are derived."""
     return bytes.fromhex(random_setting(engine, "secret", 32))
 
 
 def project_id(engine: Engine) -> str:
-    """The name by which records and runs know the project, wherever it lies."""
+    """Return the id by which records and runs refer to the project, wherever it is stored."""
     return random_setting(engine, "id", 8)
 
 
 def changes(engine: Engine) -> tuple[int | None, ...]:
-    """What is another one after every new vote, and after every change of what counts."""
+    """Return a value that changes with every new vote, and with every change to which votes count."""
     newest = [func.max(table.c.id) for table in (judgements, events, guidelines)]
-    gone = [func.count(items.c.removed), func.count(tasks.c.removed), func.sum(case((persons.c.disabled, 1), else_=0))]
+    removed = [
+        func.count(items.c.removed),
+        func.count(tasks.c.removed),
+        func.sum(case((persons.c.disabled, 1), else_=0)),
+    ]
+    subqueries = [select(aggregate).scalar_subquery() for aggregate in (*newest, *removed)]
     with engine.connect() as connection:
-        return tuple(connection.execute(select(*(select(one).scalar_subquery() for one in (*newest, *gone)))).one())
+        return tuple(connection.execute(select(*subqueries)).one())
 
 
 def setting(engine: Engine, name: str) -> str | None:
-    """A single value that the project keeps."""
+    """Return a project setting, or None if it is not set."""
     with engine.connect() as connection:
         return connection.scalar(select(settings.c.value).where(settings.c.name == name))
 
 
 def set_setting(engine: Engine, name: str, value: str) -> None:
-    """Keep a single value in the place of the one before."""
+    """Store a project setting, replacing any previous value."""
     with engine.begin() as connection:
         new = insert_new(connection, settings).values(name=name, value=value)
         connection.execute(new.on_conflict_do_update(index_elements=["name"], set_={"value": value}))
 
 
 def random_setting(engine: Engine, name: str, size: int) -> str:
-    """A value that is drawn once, when it is first asked for."""
+    """Return a setting that is generated from `size` random bytes on first use."""
     stored = select(settings.c.value).where(settings.c.name == name)
     with engine.begin() as connection:
         value = connection.scalar(stored)
-        if value is None:  # another process may draw one at the same time
+        if value is None:  # another process may be generating one at the same time
             row = {"name": name, "value": secrets.token_hex(size)}
             connection.execute(insert_new(connection, settings).values(row).on_conflict_do_nothing())
             value = connection.scalars(stored).one()
@@ -140,7 +162,9 @@ def _engine(project: str) -> Engine:
         try:
             url = make_url(_POSTGRES.sub("postgresql://", project))
         except ArgumentError:
-            raise UserError("not a database URL", where=_shown(project), fix="Write postgresql://user@host/name, or a folder.") from None
+            raise UserError(
+                "not a database URL", where=_shown(project), fix="Write postgresql://user@host/name, or a folder."
+            ) from None
         if url.get_backend_name() != "postgresql":
             raise UserError(
                 t("{database} is not supported", url.get_backend_name()),
@@ -150,34 +174,35 @@ def _engine(project: str) -> Engine:
         return create_engine(url.set(drivername="postgresql+psycopg"), pool_pre_ping=True, pool_timeout=120)
     file = _file(project)
     file.parent.mkdir(parents=True, exist_ok=True)
-    one_after_the_other = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 120}  # waiting here is fair
-    engine = create_engine(f"sqlite:///{file}", connect_args={"timeout": 30}, **one_after_the_other)
+    single_connection = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 120}  # the pool's queue is fair
+    engine = create_engine(f"sqlite:///{file}", connect_args={"timeout": 30}, **single_connection)
     event.listen(engine, "connect", _configure_sqlite)
     event.listen(engine, "begin", _begin_immediate)
     return engine
 
 
 def _file(project: str) -> Path:
-    """The project's file in its folder, or a backup."""
+    """Return the SQLite file in a project's folder, or `project` itself if it is a backup file."""
     return Path(project) if Path(project).is_file() else Path(project) / FILE
 
 
 def _configure_sqlite(connection: Any, record: Any) -> None:
-    """Every commit is on the disk before it is acknowledged."""
-    connection.isolation_level = None  # transactions are begun below, not by the driver
+    """Configure a connection so that every commit is on disk before it is acknowledged."""
+    connection.isolation_level = None  # `_begin_immediate` starts transactions, not the driver
     mode = "WAL" if sqlite3.sqlite_version_info >= SAFE_WAL else "TRUNCATE"
     for pragma in (f"journal_mode={mode}", "synchronous=FULL", "foreign_keys=ON"):
         connection.execute(f"PRAGMA {pragma}").close()
 
 
 def _begin_immediate(connection: Connection) -> None:
-    """Take the write lock at once: a transaction that reads first and writes later could fail in the middle."""
+    """Take the write lock immediately: a transaction that reads first and writes later could fail halfway."""
     connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 
 def _migrate(connection: Connection, project: str) -> None:
-    known = inspect(connection).has_table("alembic_version")
-    version = connection.scalar(text("SELECT version_num FROM alembic_version")) if known else None
+    version = None
+    if inspect(connection).has_table("alembic_version"):
+        version = connection.scalar(text("SELECT version_num FROM alembic_version"))
     connection.rollback()
     if version == VERSION:
         return
@@ -189,20 +214,29 @@ def _migrate(connection: Connection, project: str) -> None:
     config.set_main_option("script_location", str(Path(__file__).parent / "migrations"))
     config.attributes["connection"] = connection
     if version and version not in {script.revision for script in ScriptDirectory.from_config(config).walk_revisions()}:
-        raise UserError("the project was made by a newer version of Preftune", where=_shown(project), fix="Update Preftune.")
+        raise UserError(
+            "the project was made by a newer version of Preftune", where=_shown(project), fix="Update Preftune."
+        )
     command.upgrade(config, "head")
     if version is None:
         with connection.begin():
-            connection.execute(insert_new(connection, settings).values(name=SPLIT_SETTING, value="first_turn").on_conflict_do_nothing())
+            connection.execute(
+                insert_new(connection, settings).values(name=SPLIT_SETTING, value="first_turn").on_conflict_do_nothing()
+            )
 
 
 def _shown(project: str) -> str:
-    """The project as messages may show it, without a password."""
-    return make_url(project).render_as_string(hide_password=True) if "://" in project else project
+    """Return the project's address for messages, with any password hidden."""
+    if "://" not in project:
+        return project
+    return make_url(project).render_as_string(hide_password=True)
 
 
 def backup(engine: Engine, file: Path) -> None:
-    """Write the project to a new file, which can be opened as a project. Raises UserError for one that exists, and for PostgreSQL."""
+    """Copy the database to a new file that can be opened as a project.
+
+    Raises UserError if the file exists, and for PostgreSQL.
+    """
     if engine.dialect.name != "sqlite":
         address = engine.url._replace(drivername="postgresql", password=None).render_as_string()
         fix = t("Run: pg_dump -Fc -f {file} '{address}'. To restore it: pg_restore -d ADDRESS {file}", file, address)
@@ -218,28 +252,33 @@ def backup(engine: Engine, file: Path) -> None:
 
 
 def snapshot(engine: Engine) -> Engine:
-    """The project as it is at this moment, without its pictures, to be read at leisure: SQLite lets nobody write while somebody reads."""
+    """Return an in-memory copy of a SQLite project without its images, because a long read would block all writers."""
     if engine.dialect.name != "sqlite":
         return engine
     copy = sqlite3.connect(":memory:", timeout=30, check_same_thread=False, isolation_level=None)
     with engine.connect() as connection:
         has_pictures = connection.scalar(select(pictures.c.name).limit(1)) is not None
-    (_copy_texts if has_pictures else _copy)(engine, copy)
+    if has_pictures:
+        _copy_texts(engine, copy)
+    else:
+        _copy(engine, copy)
     return create_engine("sqlite://", creator=lambda: copy, poolclass=StaticPool)
 
 
 def _copy(engine: Engine, copy: sqlite3.Connection) -> None:
-    project_id(engine)  # drawn in the project itself, if nobody has asked for it yet: the copy must have the same
+    project_id(engine)  # generate the id in the original if it has none yet, so that the copy gets the same one
     with closing(sqlite3.connect(str(engine.url.database), timeout=30)) as source:
         source.backup(copy)
 
 
 def _copy_texts(engine: Engine, copy: sqlite3.Connection) -> None:
-    """Copy all tables but that of the pictures, which may be a thousand times as large."""
+    """Copy all tables except the images, which can be a thousand times larger."""
     project_id(engine)
     copy.execute("ATTACH ? AS project", (str(engine.url.database),))
     copy.execute("BEGIN")
-    parts = copy.execute("SELECT type, name, sql FROM project.sqlite_master WHERE sql IS NOT NULL ORDER BY type = 'index'").fetchall()
+    parts = copy.execute(
+        "SELECT type, name, sql FROM project.sqlite_master WHERE sql IS NOT NULL ORDER BY type = 'index'"
+    ).fetchall()
     for _, _, sql in parts:
         copy.execute(sql)
     for kind, name, _ in parts:
@@ -251,56 +290,68 @@ def _copy_texts(engine: Engine, copy: sqlite3.Connection) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A line of the log."""
+    """An entry of the audit log."""
 
     id: int
     who: str | None
-    """None where nobody was signed in: a command, or a refused sign-in."""
+    """None if nobody was signed in: a command, or a refused sign-in."""
     what: str
     details: Mapping[str, str]
     time: float
 
 
 def log(connection: Connection, person: int | None, what: str, details: dict[str, Any]) -> None:
-    """Add a line. In `details`, `person`, `link` and `task` may be ids."""
+    """Add an entry to the audit log. In `details`, the values of `person`, `link` and `task` may be ids."""
     connection.execute(insert(events).values(person=person, what=what, details=details, created=time.time()))
 
 
 def newest_events(engine: Engine, before: int | None = None, count: int = 100) -> list[Event]:
-    """The newest lines, or those before one of them."""
+    """Return the newest audit log entries, or those older than the entry `before`."""
     query = select(events).order_by(events.c.id.desc()).limit(count)
+    if before is not None:
+        query = query.where(events.c.id < before)
     with engine.connect() as connection:
-        names = {table.name: dict(connection.execute(select(table.c.id, table.c.name)).all()) for table in (persons, links, tasks)}
-        rows = connection.execute(query if before is None else query.where(events.c.id < before)).all()
+        names = {
+            table.name: dict(connection.execute(select(table.c.id, table.c.name)).all())
+            for table in (persons, links, tasks)
+        }
+        rows = connection.execute(query).all()
     known = {"person": names["persons"], "link": names["links"], "task": names["tasks"]}
-    return [Event(row.id, known["person"].get(row.person), row.what, _readable(row.details, known), row.created) for row in rows]
+    return [
+        Event(row.id, known["person"].get(row.person), row.what, _readable(row.details, known), row.created)
+        for row in rows
+    ]
 
 
-def _readable(details: Mapping[str, Any], known: Mapping[str, Mapping[Any, str]]) -> dict[str, str]:
-    """The details as text, with names in the place of ids. An addition's `key` and `reading` are for programs."""
-    readable = {}
+def _readable(details: Mapping[str, Any], names: Mapping[str, Mapping[Any, str]]) -> dict[str, str]:
+    """Format an entry's details, with names in place of ids. A batch's internal `key` and `reading` are omitted."""
+    formatted = {}
     for key, value in details.items():
-        named = known.get(key, {}).get(value, value) if isinstance(value, int) else value
-        text = ", ".join(map(str, named)) if isinstance(named, list) else str(named)
+        if isinstance(value, int):
+            value = names.get(key, {}).get(value, value)
+        text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
         if text and key not in ("key", "reading"):
-            readable[key] = text
-    return readable
+            formatted[key] = text
+    return formatted
 
 
 def is_small(engine: Engine) -> bool:
-    """Whether the project's judgements can be read at once."""
+    """Return whether the project has few enough annotations to read them in the server's process."""
     with engine.connect() as connection:
         return (connection.scalar(select(func.max(judgements.c.id))) or 0) <= FEW
 
 
 def start_beside(function: Callable[..., Any], engine: Engine, *words: str) -> subprocess.Popen[bytes]:
-    """Call `function(engine, *words)` in a process that gives way to the server."""
-    command = f"from {__name__} import called_beside; called_beside()"
-    return subprocess.Popen([sys.executable, "-c", command, address_of(engine), function.__module__, function.__name__, *words])
+    """Start `function(engine, *words)` in a worker process with a lower priority than the server."""
+    entry_point = called_beside.__name__
+    command = f"from {__name__} import {entry_point}; {entry_point}()"
+    return subprocess.Popen(
+        [sys.executable, "-c", command, address_of(engine), function.__module__, function.__name__, *words]
+    )
 
 
 def call_beside(function: Callable[..., Any], engine: Engine, *words: str) -> bool:
-    """Call `function(engine, *words)` and wait for it: here where the project is small. Returns whether it went well."""
+    """Run `function(engine, *words)`, in a worker process unless the project is small. Return whether it succeeded."""
     if not is_small(engine):
         return start_beside(function, engine, *words).wait() == 0
     function(engine, *words)
@@ -308,7 +359,7 @@ def call_beside(function: Callable[..., Any], engine: Engine, *words: str) -> bo
 
 
 def called_beside() -> None:
-    """Call the function that the command names with its project."""
+    """Run the function that the command line names, on its project. This is the worker process's entry point."""
     if hasattr(os, "nice"):
         os.nice(10)
     project, module, name, *words = sys.argv[1:]

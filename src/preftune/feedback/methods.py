@@ -1,4 +1,7 @@
-"""What people's judgements can teach a language model, by which method, and with which settings on an ordinary computer. No torch."""
+"""Suggest training methods (DPO, KTO, SFT, distillation) and laptop-sized settings for a project's annotations.
+
+This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from preftune.training.suggested import FOR_FEW, FOR_TONE
 
 ON_A_LAPTOP: Mapping[str, str] = {**FOR_FEW, "ability_test": "true"}
 ABOUT = {"dpo": "preferences", "kto": "ratings", "diffusion_dpo": "preferences"}
-"""What people gave, in a word."""
+"""The kind of feedback that each method uses, in one word."""
 BY_METHOD: Mapping[str, Mapping[str, str]] = {
     "dpo": FOR_TONE,
     "kto": {"lr": "1e-4"},
@@ -40,96 +43,136 @@ BY_METHOD: Mapping[str, Mapping[str, str]] = {
 
 @dataclass(frozen=True)
 class Suggestion:
-    """A method, and the records that it can learn from."""
+    """A training method, and the records that it can use."""
 
     method: str
     what: str
-    """What people did."""
+    """The kind of feedback that annotators gave."""
     why: str
     """Why the method fits."""
     records: Sequence[Example]
     more: Mapping[str, str] = field(default_factory=dict)
-    """Settings that tell it apart from others with the same method."""
+    """Extra settings that distinguish it from other suggestions with the same method."""
 
     @property
     def name(self) -> str:
-        """That of its choice: the method, or the guideline that is learned."""
+        """Its value in the form: the method, or `guideline` for context distillation of the guideline."""
         return "guideline" if self.guideline else self.method
 
     @property
     def guideline(self) -> str:
-        """What is learned by heart; empty where it is something else."""
+        """The guideline that is distilled into the model; empty for other suggestions."""
         return str(json.loads(self.more.get("teacher.system", '""')))
 
     @property
     def draws(self) -> bool:
-        """Whether it is for models that make pictures."""
+        """Whether it trains an image generation model."""
         return draws(self.method)
 
     @property
     def comments(self) -> int:
-        """How many its records have, which stand in a line each."""
-        return sum(len(str(one.meta.get("comment") or "").splitlines()) for one in self.records)
+        """The number of comments in its records, which have one per line."""
+        return sum(len(str(record.meta.get("comment") or "").splitlines()) for record in self.records)
 
     @property
     def corrections(self) -> int:
-        """How many of its records have one."""
-        return sum(bool(one.meta.get("correction")) for one in self.records)
+        """The number of its records that have a corrected response."""
+        return sum(bool(record.meta.get("correction")) for record in self.records)
 
     @property
     def settings(self) -> dict[str, str]:
-        """Settings for a small data set on a computer without a large GPU, as on the command line."""
-        kept = len(self.records) * (1 - FIFTH)
-        steps = -(-kept // int(ON_A_LAPTOP["prompts_per_step"])) * int(ON_A_LAPTOP["epochs"])
+        """Command-line settings for a small dataset on a computer without a large GPU."""
+        training_records = len(self.records) * (1 - FIFTH)
+        steps_per_epoch = -(-training_records // int(ON_A_LAPTOP["prompts_per_step"]))  # rounded up
+        steps = steps_per_epoch * int(ON_A_LAPTOP["epochs"])
         laptop = {name: value for name, value in ON_A_LAPTOP.items() if name not in METHODS[self.method].config.unused}
-        return {**laptop, **BY_METHOD[self.method], "eval_every": str(max(1, round(steps / 6))), "save_every": "10", **self.more}
+        return {
+            **laptop,
+            **BY_METHOD[self.method],
+            "eval_every": str(max(1, round(steps / 6))),
+            "save_every": "10",
+            **self.more,
+        }
 
 
 def suggestions(records: Sequence[Example], guideline: str = "") -> list[Suggestion]:
-    """The methods that fit the records, the one with the most of them first; then what people said in words, and the guideline."""
-    records = [replace(one, responses=tuple(map(_with_one_score, one.responses))) for one in records]
-    shown = list(filter(_has_pictures, records))
-    records = [one for one in records if not _has_pictures(one)]
-    paired = [one for one in shown if strict_pairs(one)]
-    seen = {id(one) for one in paired}
-    good = [one for one in _halves([one for one in shown if id(one) not in seen]) if one.responses[0].label]
-    compared = usable("dpo", records)
-    taken = {id(one) for one in compared}
-    rated = _halves([one for one in records if id(one) not in taken])
-    written = [one for one in records if any("annotator" in response.meta for response in one.responses)]
-    found = [
+    """Suggest the methods that fit the records.
+
+    The one that can use the most records comes first. Distillation from comments and from the guideline comes last.
+    """
+    records = [replace(record, responses=tuple(map(_with_one_score, record.responses))) for record in records]
+    image_records = list(filter(_has_pictures, records))
+    text_records = [record for record in records if not _has_pictures(record)]
+    image_pairs = [record for record in image_records if strict_pairs(record)]
+    good_images = [record for record in _halves(_exclude(image_records, image_pairs)) if record.responses[0].label]
+    compared = usable("dpo", text_records)
+    rated = _halves(_exclude(text_records, compared))
+    written = list(filter(_has_written_response, text_records))
+    candidates = [
         Suggestion("dpo", "comparisons", "DPO learns from pairs which answer people prefer.", compared),
-        Suggestion("kto", "rated answers", "KTO learns from single answers: the better half counts as good, the other half as bad.", rated),
+        Suggestion(
+            "kto",
+            "rated answers",
+            "KTO learns from single answers: the better half counts as good, the other half as bad.",
+            rated,
+        ),
         Suggestion("sft", "written answers", "SFT learns to answer as people wrote.", written),
-        Suggestion("diffusion_dpo", "compared pictures", "Diffusion-DPO learns from pairs which picture people prefer.", paired),
-        Suggestion("diffusion_sft", "good pictures", "An image model learns to draw as the better half of the rated pictures.", good),
+        Suggestion(
+            "diffusion_dpo",
+            "compared pictures",
+            "Diffusion-DPO learns from pairs which picture people prefer.",
+            image_pairs,
+        ),
+        Suggestion(
+            "diffusion_sft",
+            "good pictures",
+            "An image model learns to draw as the better half of the rated pictures.",
+            good_images,
+        ),
     ]
-    found.sort(key=lambda one: -len(one.records))
-    in_words, sees = (
-        [one for one in records if one.meta.get("comment") or one.meta.get("correction")],
-        {"teacher.sees": "[comment,correction]"},
+    candidates.sort(key=lambda suggestion: -len(suggestion.records))
+    commented = [record for record in text_records if record.meta.get("comment") or record.meta.get("correction")]
+    teacher_context = {"teacher.sees": "[comment,correction]"}
+    why = (
+        "The model reads them, and learns to answer so without them. "
+        "The small model to begin with does not understand comments."
     )
-    why = "The model reads them, and learns to answer so without them. The small model to begin with does not understand comments."
-    found.append(Suggestion("distill", "comments and corrections", why, in_words, sees))
+    candidates.append(Suggestion("distill", "comments and corrections", why, commented, teacher_context))
     if guideline:
         why = "The model reads it before each question, and learns to answer so without it."
-        system = {"teacher.system": json.dumps(guideline)} | (sees if in_words else {})
-        found.append(Suggestion("distill", "Learn this guideline by heart", why, records, system))
-    return [one for one in found if one.records]
+        settings = {"teacher.system": json.dumps(guideline)}
+        if commented:
+            settings |= teacher_context
+        candidates.append(Suggestion("distill", "Learn this guideline by heart", why, text_records, settings))
+    return [suggestion for suggestion in candidates if suggestion.records]
+
+
+def _exclude(records: Sequence[Example], excluded: Sequence[Example]) -> list[Example]:
+    """Return `records` without those in `excluded`, compared by identity."""
+    excluded_ids = {id(record) for record in excluded}
+    return [record for record in records if id(record) not in excluded_ids]
+
+
+def _has_written_response(example: Example) -> bool:
+    return any("annotator" in response.meta for response in example.responses)
 
 
 def usable(method: str, records: Sequence[Example]) -> list[Example]:
-    """The records that a method can learn from."""
+    """Return the records that a method can train on."""
     row = METHODS.get(method)
     if draws(method):
         return list(filter(_has_pictures, records))
     if row is None or row.loss is None:
-        raise UserError(t("`{method}` does not learn from votes", method), fix="Choose a method such as dpo, kto or sft.")
-    return [one for one in records if not isinstance(row.loss.select_responses(_judged(one), row.options()), str)]
+        raise UserError(
+            t("`{method}` does not learn from votes", method), fix="Choose a method such as dpo, kto or sft."
+        )
+    return [
+        record for record in records if not isinstance(row.loss.select_responses(_judged(record), row.options()), str)
+    ]
 
 
 def draws(method: str) -> bool:
-    """Whether a method trains models that make pictures."""
+    """Return whether a method trains image generation (diffusion) models."""
     return method in METHODS and METHODS[method].config.draws
 
 
@@ -138,7 +181,7 @@ def _has_pictures(example: Example) -> bool:
 
 
 def project_split_rule(engine: Engine) -> SplitRule:
-    """Return the rule by which a project holds questions out: the one of the release that created it."""
+    """Return a project's train/held-out split rule, which is that of the release that created it."""
     return "first_turn" if setting(engine, SPLIT_SETTING) == "first_turn" else "prompt"
 
 
@@ -160,35 +203,49 @@ def _to_turns(prompt: Any) -> str | tuple[Message, ...]:
 
 
 def split(records: Sequence[Example], rule: SplitRule = held_out.DEFAULT_RULE) -> tuple[list[Example], list[Example]]:
-    """Records to train on, and held-out ones, which no model of a project has seen."""
+    """Split records into training records and held-out ones, which no model of the project has seen."""
     if len(set(map(prompt_key, records))) < 5:
         raise UserError("there are too few different questions to train on", fix="Judge at least 20, better 50.")
     return held_out.split(records, FIFTH, rule)
 
 
 def _judged(example: Example) -> TokenizedRecord:
-    """What was said of the record's responses, without their tokens."""
-    nothing, count = np.zeros(0, dtype=np.int64), len(example.responses)
-    return TokenizedRecord(example.id, example.where, nothing, (nothing,) * count, (True,) * count, **judgements(example))
+    """Build a record with the example's labels and no tokens, which is enough for a loss to select responses."""
+    no_tokens = np.zeros(0, dtype=np.int64)
+    count = len(example.responses)
+    return TokenizedRecord(
+        example.id, example.where, no_tokens, (no_tokens,) * count, (True,) * count, **judgements(example)
+    )
 
 
 def _with_one_score(response: Response) -> Response:
-    """Points for being helpful, honest and so on become their mean."""
-    return replace(response, score=fmean(response.score.values())) if isinstance(response.score, Mapping) else response
+    """Replace per-attribute scores (helpful, honest and so on) with their mean."""
+    if not isinstance(response.score, Mapping):
+        return response
+    return replace(response, score=fmean(response.score.values()))
 
 
 def _halves(records: Sequence[Example]) -> list[Example]:
-    """Records with scores as records with labels: the better half of all responses is good, the others are bad.
+    """Convert scores to binary labels by a median split: the better half of all responses is good, the rest is bad.
 
-    Where at least half have the highest score, only these are good. If all scores are equal there are no such records.
+    If at least half have the highest score, only those are good. If all scores are equal, no records are returned.
     """
-    points = [[response.score for response in one.responses if isinstance(response.score, float | int)] for one in records]
-    bad = [sum(response.score is None and response.label is False for response in one.responses) for one in records]
-    scored = [one for one, given, more in zip(records, points, bad, strict=True) if given and len(given) + more == len(one.responses)]
-    values = sorted(value for given in points for value in given)
-    lower = [value for value in values if value < values[-1]]
-    if not lower:
+    all_scores: list[float] = []
+    fully_scored = []
+    for record in records:
+        scores = [response.score for response in record.responses if isinstance(response.score, float | int)]
+        known_bad = sum(response.score is None and response.label is False for response in record.responses)
+        all_scores += scores
+        if scores and len(scores) + known_bad == len(record.responses):
+            fully_scored.append(record)
+    all_scores.sort()
+    below_best = [score for score in all_scores if score < all_scores[-1]]
+    if not below_best:
         return []
-    limit = min(median(values), lower[-1])
-    label = lambda response: replace(response, score=None, label=response.score is not None and response.score > limit)
-    return [replace(one, responses=tuple(map(label, one.responses))) for one in scored]
+    threshold = min(median(all_scores), below_best[-1])
+
+    def binarize(response: Response) -> Response:
+        is_good = isinstance(response.score, float | int) and response.score > threshold
+        return replace(response, score=None, label=is_good)
+
+    return [replace(record, responses=tuple(map(binarize, record.responses))) for record in fully_scored]

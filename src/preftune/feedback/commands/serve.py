@@ -1,4 +1,4 @@
-"""`preftune serve`: models behind an OpenAI-compatible API on this machine."""
+"""`preftune serve`: serve models through a local OpenAI-compatible API, and a reward model for remote training."""
 
 from __future__ import annotations
 
@@ -11,22 +11,27 @@ from preftune.cli import options
 from preftune.cli.commands import command
 from preftune.config.missing import must_exist
 from preftune.errors import UserError
+from preftune.feedback.requirements import require, require_port
 from preftune.language import t
 
 
-@command("preftune serve runs/dpo", "preftune serve runs/dpo smollm2 --port 8080", "preftune serve runs/dpo --facts documents")
+@command(
+    "preftune serve runs/dpo",
+    "preftune serve runs/dpo smollm2 --port 8080",
+    "preftune serve runs/dpo --facts documents",
+)
 def serve(
     models: Annotated[
         list[str],
-        typer.Argument(metavar="RUN...", help="Runs, or any models: folders, Hub ids, .gguf files or smollm2.", show_default=False),
+        typer.Argument(
+            metavar="RUN...", help="Runs, or any models: folders, Hub ids, .gguf files or smollm2.", show_default=False
+        ),
     ],
     port: Annotated[int, typer.Option(min=1, max=65535, help="Port to listen on.")] = 8001,
     facts: options.Facts = None,
 ) -> None:
-    """Try models out through an OpenAI-compatible API on this machine, or give a reward model's scores to a training elsewhere."""
+    """Serve models through a local OpenAI-compatible API, or serve a reward model's scores to a training run."""
     must_exist(model=models)
-    from preftune.feedback.commands import require, require_port
-
     require("fastapi", "uvicorn")
     require_port("127.0.0.1", port)
     import uvicorn
@@ -40,29 +45,45 @@ def serve(
     from preftune.runs.card import final_model
     from preftune.runs.other_programs import name_of, ways
 
-    known = open_facts(facts) if facts else None
-    for notice in known.notices if known else ():
-        say(notice)
-    found = [str(final_model(Path(word).expanduser())) if Path(word).expanduser().is_dir() else word for word in models]
-    judges = [word for word in found if is_reward_model(locate(word))]
-    if len(judges) > 1:
-        raise UserError("a server answers with one reward model", where=judges[1], fix="Serve each at a --port of its own.")
-    words = [word for word in found if word not in judges]
-    names = [name_of(word) for word in words]
-    if len({*names}) < len(names):
-        names = [name_of(word, letters=r"\w") for word in words]  # of every language
-    served = {name: LocalModel(word) for name, word in zip(names, words, strict=True)}
-    if len(served) < len(words):
+    retriever = None
+    if facts:
+        retriever = open_facts(facts)
+    if retriever:
+        for notice in retriever.notices:
+            say(notice)
+    locations = []
+    for model in models:
+        path = Path(model).expanduser()
+        locations.append(str(final_model(path)) if path.is_dir() else model)
+    reward_models = [location for location in locations if is_reward_model(locate(location))]
+    if len(reward_models) > 1:
+        raise UserError(
+            "a server answers with one reward model", where=reward_models[1], fix="Serve each at a --port of its own."
+        )
+    policies = [location for location in locations if location not in reward_models]
+    names = [name_of(location) for location in policies]
+    if len(set(names)) < len(names):
+        names = [name_of(location, letters=r"\w") for location in policies]  # keep the letters of every script
+    served = {name: LocalModel(location) for name, location in zip(names, policies, strict=True)}
+    if len(served) < len(policies):
         raise UserError("two models have the same name", where="RUN", fix="Give models in folders of different names.")
     if served:
-        say(t("Models: {names}\nAddress for OpenAI clients, with any key: http://127.0.0.1:{port}/v1", ", ".join(served), port))
-        elsewhere = hub_name(words[0]) or words[0]
-        command = next(way for way in ways(elsewhere, next(iter(served))) if way.name == "vLLM").commands.partition("\n")[0]
+        say(
+            t(
+                "Models: {names}\nAddress for OpenAI clients, with any key: http://127.0.0.1:{port}/v1",
+                ", ".join(served),
+                port,
+            )
+        )
+        first_model = hub_name(policies[0]) or policies[0]
+        vllm = next(way for way in ways(first_model, next(iter(served))) if way.name == "vLLM")
+        command = vllm.commands.partition("\n")[0]
         say(t("Each model is loaded at its first question. For many users at once: {command}", command))
     judge = None
-    if judges:
+    if reward_models:
         from preftune.cli.api.models import load_reward
 
-        judge = load_reward(judges[0]).opened.judge
+        judge = load_reward(reward_models[0]).opened.judge
         say(t("Rewards for training, also with OpenRLHF: judge=http://127.0.0.1:{port}/get_reward", port))
-    uvicorn.run(create_api(served, judge, known), host="127.0.0.1", port=port, log_level="warning", server_header=False)
+    api = create_api(served, judge, retriever)
+    uvicorn.run(api, host="127.0.0.1", port=port, log_level="warning", server_header=False)

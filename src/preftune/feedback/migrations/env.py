@@ -1,4 +1,4 @@
-"""How Alembic runs the migrations: on the connection that `feedback.database` hands over."""
+"""Alembic environment: run the migrations on the connection that `feedback.database` passes in."""
 
 from alembic import context
 

@@ -1,4 +1,4 @@
-"""With which chance an item was drawn, so that estimates can be corrected for the choice."""
+"""Record each item's sampling probability, so that estimates can be corrected for the selection."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -8,7 +8,7 @@ down_revision = "0001"
 
 
 def upgrade() -> None:
-    """Add the columns; items that were given out in their order have neither."""
+    """Add the columns. They are null for items that were assigned in order."""
     op.add_column("assignments", sa.Column("chance", sa.Float(), nullable=True))
     op.add_column("assignments", sa.Column("pool", sa.Integer(), nullable=True))
 
