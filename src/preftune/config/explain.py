@@ -44,7 +44,9 @@ class _Problem:
 _LAST = (10**9, 0, 0)
 
 
-def explain(kind: type[BaseModel], error: ValidationError, places: Mapping[Key, SettingPlace], source: str) -> list[UserError]:
+def explain(
+    kind: type[BaseModel], error: ValidationError, places: Mapping[Key, SettingPlace], source: str
+) -> list[UserError]:
     """All mistakes in reading order; what is missing comes last."""
     grouped: dict[Key, list[ErrorDetails]] = {}
     for detail in error.errors(include_url=False):
@@ -74,7 +76,9 @@ def _describe(
     if error["type"] == "config":
         name = str(context["key"])
         key = tuple(name.split("."))
-    place = next((places[key[:n]] for n in range(len(key), 0, -1) if key[:n] in places), SettingPlace(source, source, _LAST))
+    place = next(
+        (places[key[:n]] for n in range(len(key), 0, -1) if key[:n] in places), SettingPlace(source, source, _LAST)
+    )
     if error["type"] == "config":
         return _Problem(place.order, place.key, str(context["message"]))
     if error["type"] == "extra_forbidden":
@@ -96,10 +100,16 @@ def _unknown(kind: type[BaseModel], key: Key, place: SettingPlace) -> _Problem:
     if answer and answer.key:
         fix = t("Did you mean `{key}`?", answer.key) + (t(" {note}", t(answer.note)) if answer.note else "")
     elif answer:
-        fix = t("It is not a setting here: {reason}.", t(answer.note)) if answer.note else t("It is not a setting here.")
+        fix = (
+            t("It is not a setting here: {reason}.", t(answer.note)) if answer.note else t("It is not a setting here.")
+        )
     elif len(siblings) <= 12:
         names = ", ".join(siblings) or t("none")
-        fix = t("The keys of `{section}` are {names}.", dotted(key[:-1]), names) if len(key) > 1 else t("The keys are {names}.", names)
+        fix = (
+            t("The keys of `{section}` are {names}.", dotted(key[:-1]), names)
+            if len(key) > 1
+            else t("The keys are {names}.", names)
+        )
     else:
         fix = "`preftune config METHOD` prints all keys."
     return _Problem(place.order, place.key, t("unknown key `{name}`", name), fix, answer.key if answer else "")
@@ -143,14 +153,18 @@ def _complaint(kind: type[BaseModel], key: Key, details: Sequence[ErrorDetails])
         message = error["msg"].removeprefix("Value error, ")
         if error["type"] in ("missing", "too_short", "too_long"):
             whole = dotted(key[:-1]) if isinstance(key[-1], int) else name
-            return t("`{key}` has too many values" if error["type"] == "too_long" else "`{key}` has too few values", whole), ""
+            return t(
+                "`{key}` has too many values" if error["type"] == "too_long" else "`{key}` has too few values", whole
+            ), ""
         return t("`{key}`: {what}", name, t(message)), ""
     if choices:
         expected.insert(0, t("one of {choices}", ", ".join(choices)) if len(choices) > 1 else choices[0])
     if optional(kind, key):
         expected.append("null")
     near = closest(given, choices) if isinstance(given, str) else None
-    what = t("`{name}` must be {expected}, not {given}", name, listed(dict.fromkeys(expected), " or "), given_words(given))
+    what = t(
+        "`{name}` must be {expected}, not {given}", name, listed(dict.fromkeys(expected), " or "), given_words(given)
+    )
     return what, t("Did you mean {near}?", near) if near else ""
 
 

@@ -137,7 +137,15 @@ class _Source:
 
     def _scalar(self, node: Node) -> Any:
         kind = _tag(node)
-        if not isinstance(node, ScalarNode) or kind not in ("str", "timestamp", "value", "null", "bool", "int", "float"):
+        if not isinstance(node, ScalarNode) or kind not in (
+            "str",
+            "timestamp",
+            "value",
+            "null",
+            "bool",
+            "int",
+            "float",
+        ):
             what = t("the tag {tag} is not allowed in a config", node.tag)
             raise UserError(what, where=self._at(node.start_mark), fix="Write the plain value.")
         if kind in ("str", "timestamp", "value"):
@@ -145,7 +153,9 @@ class _Source:
         try:
             return self._construct(node)
         except (ValueError, KeyError):
-            raise UserError(t("{value!r} cannot be read as {kind}", node.value[:40], kind), where=self._at(node.start_mark)) from None
+            raise UserError(
+                t("{value!r} cannot be read as {kind}", node.value[:40], kind), where=self._at(node.start_mark)
+            ) from None
 
     def under(self, key: Key, place: SettingPlace) -> None:
         """Move everything under `key`: what `a.b=value` means."""
@@ -160,7 +170,9 @@ class _Source:
         Returns what the latter are called here.
         """
         for old, new in earlier.rename(self.value, keys_of(kind)).items():
-            self.places |= {(*new, *key[len(old) :]): place for key, place in self.places.items() if key[: len(old)] == old}
+            self.places |= {
+                (*new, *key[len(old) :]): place for key, place in self.places.items() if key[: len(old)] == old
+            }
         self.expand(kind)
         renamed: dict[str, str] = {}
         for section, key in list(_unknown(kind, self.value)):
@@ -168,7 +180,11 @@ class _Source:
             if answer and (ours := answer.ours(section[name])):
                 renamed[dotted(key)] = answer.key
                 del section[name]
-                self._add(kind, ours, next((self.places[key[:n]] for n in range(len(key), 0, -1) if key[:n] in self.places), None))
+                self._add(
+                    kind,
+                    ours,
+                    next((self.places[key[:n]] for n in range(len(key), 0, -1) if key[:n] in self.places), None),
+                )
         return renamed
 
     def _add(self, kind: type[BaseModel], settings: Mapping[str, Any], place: SettingPlace | None) -> None:
@@ -177,7 +193,9 @@ class _Source:
             added = _Data(value)
             added.under(tuple(name.split(".")), place or SettingPlace("", "", (0, 0, 0)))
             added.expand(kind)
-            if twice := next((key for key in added.places if key in self.places and not isinstance(_at(self.value, key), dict)), None):
+            if twice := next(
+                (key for key in added.places if key in self.places and not isinstance(_at(self.value, key), dict)), None
+            ):
                 if number:
                     continue
                 what = t("`{name}` is given twice, first at {place}", dotted(twice), self.places[twice].key)
@@ -217,7 +235,12 @@ Overrides = Sequence[str] | Mapping[str, Any]
 
 
 def load(
-    kind: type[Model], path: Path | None, overrides: Overrides = (), *, base: Mapping[str, Any] | None = None, files: bool = False
+    kind: type[Model],
+    path: Path | None,
+    overrides: Overrides = (),
+    *,
+    base: Mapping[str, Any] | None = None,
+    files: bool = False,
 ) -> Model:
     """The config `kind` from `base`, over it the YAML file `path`, over it the overrides.
 
@@ -252,7 +275,9 @@ def to_yaml(model: BaseModel) -> str:
 def _used(model: BaseModel, values: dict[str, Any]) -> dict[str, Any]:
     """The values without those of unused keys."""
     unused = getattr(type(model), "unused", ())
-    inner = lambda name, value: _used(section, value) if isinstance(section := getattr(model, name, None), BaseModel) else value
+    inner = lambda name, value: (
+        _used(section, value) if isinstance(section := getattr(model, name, None), BaseModel) else value
+    )
     return {name: inner(name, value) for name, value in values.items() if name not in unused}
 
 
@@ -270,15 +295,24 @@ def _lines(values: Mapping[str, Any], indent: str) -> Iterator[str]:
             yield f"{indent}{name}: {as_yaml(value)}"
 
 
-def _sources(kind: type[BaseModel], path: Path | None, overrides: Overrides, base: Mapping[str, Any]) -> Iterator[_Source]:
+def _sources(
+    kind: type[BaseModel], path: Path | None, overrides: Overrides, base: Mapping[str, Any]
+) -> Iterator[_Source]:
     source = _Source(json.dumps(dict(base)), "defaults", 0, partial(_always, "defaults"))
     source.resolve(kind)
     yield source
     if path is not None:
         source = _file(path)
-        if "use" not in source.value and len([key for key in source.value if key in NAMES and key not in kind.model_fields]) >= FOREIGN:
+        if (
+            "use" not in source.value
+            and len([key for key in source.value if key in NAMES and key not in kind.model_fields]) >= FOREIGN
+        ):
             what = "this is a config of another tool"
-            raise UserError(what, where=str(path), fix=t("Write it with our settings: preftune convert {path} --output ours.yaml", path))
+            raise UserError(
+                what,
+                where=str(path),
+                fix=t("Write it with our settings: preftune convert {path} --output ours.yaml", path),
+            )
         source.resolve(kind)
         yield source
     given: dict[str, str] = {}
@@ -288,8 +322,14 @@ def _sources(kind: type[BaseModel], path: Path | None, overrides: Overrides, bas
         if name.startswith("--"):
             name, equals, text = name.removeprefix("--").replace("-", "_"), "=", text if equals else "true"
         if not equals or not name or not all(name.split(".")):
-            raise UserError("not a setting", where=where, fix="Write key=value, for instance lr=1e-5 or data.limit=100.")
-        source = _Data(overrides[name]) if isinstance(overrides, Mapping) else _Source(text, where, 2 + number, partial(_always, where))
+            raise UserError(
+                "not a setting", where=where, fix="Write key=value, for instance lr=1e-5 or data.limit=100."
+            )
+        source = (
+            _Data(overrides[name])
+            if isinstance(overrides, Mapping)
+            else _Source(text, where, 2 + number, partial(_always, where))
+        )
         source.under(tuple(name.split(".")), SettingPlace(where, where, (2 + number, 0, 0)))
         setting = (earlier.SETTINGS | source.resolve(kind)).get(name, name)
         if setting in given:
@@ -323,12 +363,17 @@ def _file(path: Path) -> _Source:
         beside = {other.stem: other for other in path.parent.glob("*.y*ml")}
         near = closest(path.stem, beside)
         written = "`preftune recipes` writes the recipes." if path.parent == Path("recipes") and not beside else ""
-        raise UserError("there is no such file", where=str(path), fix=t("Did you mean {near}?", beside[near]) if near else written)
+        raise UserError(
+            "there is no such file", where=str(path), fix=t("Did you mean {near}?", beside[near]) if near else written
+        )
     source = _Source(read_text(path), str(path), 1, lambda line, column: f"{path}:{line}:{column}")
     if source.value is None:
         source.value = {}
     if not isinstance(source.value, dict):
-        raise UserError(t("a config is a mapping of `key: value` lines, not {given}", given_words(source.value)), where=f"{path}:1:1")
+        raise UserError(
+            t("a config is a mapping of `key: value` lines, not {given}", given_words(source.value)),
+            where=f"{path}:1:1",
+        )
     return source
 
 

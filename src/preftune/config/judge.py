@@ -38,31 +38,46 @@ class EndpointConfig(Section):
 
     url: Text = Field(description="Address of the API, including its version: http://127.0.0.1:8000/v1.")
     model: Text = Field(description="Name of the model on the server.")
-    instruction: Text = Field(INSTRUCTION, description="The question. {prompt}, {response} and {answer} become the record's texts.")
+    instruction: Text = Field(
+        INSTRUCTION, description="The question. {prompt}, {response} and {answer} become the record's texts."
+    )
     lowest: float = Field(1.0, description="Lowest score that the instruction asks for.")
-    highest: float = Field(10.0, description="Highest score. Replies without one clear score on this scale are ignored.")
+    highest: float = Field(
+        10.0, description="Highest score. Replies without one clear score on this scale are ignored."
+    )
     pattern: Text | None = Field(
         None,
         description="Regular expression that finds the score in a reply, as its first group; the last match counts. "
         'null reads "7", "7/10", "[[7]]" and "Score: 7".',
     )
-    key_from: Text = Field("OPENAI_API_KEY", description="Environment variable that holds the API key; no key is sent when it is not set.")
+    key_from: Text = Field(
+        "OPENAI_API_KEY", description="Environment variable that holds the API key; no key is sent when it is not set."
+    )
     temperature: float = Field(0.0, ge=0, description="Temperature of the judge.")
     max_tokens: Annotated[int, Field(ge=1)] | None = Field(
-        512, description="Longest reply in tokens, with the thoughts of a reasoning model; null = the model's own limit."
+        512,
+        description="Longest reply in tokens, with the thoughts of a reasoning model; null = the model's own limit.",
     )
     timeout: float = Field(
-        60.0, gt=0, description="Seconds for one request, from the connection to the last byte; doubled when a request takes longer."
+        60.0,
+        gt=0,
+        description="Seconds for one request, from the connection to the last byte; doubled when a request takes longer.",
     )
-    attempts: int = Field(4, ge=1, description="Requests for one reply while the server fails; the wait between them doubles.")
-    patience: float = Field(3600.0, ge=0, description="Seconds to wait while the server is overloaded or limits the rate.")
+    attempts: int = Field(
+        4, ge=1, description="Requests for one reply while the server fails; the wait between them doubles."
+    )
+    patience: float = Field(
+        3600.0, ge=0, description="Seconds to wait while the server is overloaded or limits the rate."
+    )
     parallel: int = Field(8, ge=1, le=256, description="Requests at the same time.")
 
     @model_validator(mode="after")
     def _usable(self) -> EndpointConfig:
         why = "`instruction` must contain {response}, or every response gets the same question"
         refuse("{response}" not in self.instruction, "endpoint.instruction", why)
-        refuse(not _is_http(self.url), "endpoint.url", "`url` must be a valid address that begins with http:// or https://")
+        refuse(
+            not _is_http(self.url), "endpoint.url", "`url` must be a valid address that begins with http:// or https://"
+        )
         refuse(self.lowest >= self.highest, "endpoint.lowest", "`lowest` must be below `highest`")
         return self
 
@@ -91,8 +106,12 @@ class PartConfig(Section):
     )
     options: dict[str, Any] = Field({}, description="Keyword arguments of the rule.")
     endpoint: EndpointConfig | None = Field(None, description="A chat model behind an OpenAI-compatible API.")
-    principles: Text | None = Field(None, description="A file of principles; a model is asked how surely a response keeps each of them.")
-    principles_model: Text | None = Field(None, description="The model that is asked: a folder, a Hub id, or https://HOST/v1#MODEL.")
+    principles: Text | None = Field(
+        None, description="A file of principles; a model is asked how surely a response keeps each of them."
+    )
+    principles_model: Text | None = Field(
+        None, description="The model that is asked: a folder, a Hub id, or https://HOST/v1#MODEL."
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -126,20 +145,27 @@ def by_name(judges: Sequence[Any]) -> dict[str, Any]:
     """Judges by the names of their functions or files; a number keeps equal names apart."""
     used = [judge.get("use", "part") if isinstance(judge, dict) else judge for judge in judges]
     names = [re.split("[:/]", use)[-1] if isinstance(use, str) else "part" for use in used]
-    return {f"{name}{n}" if names.count(name) > 1 else name: judge for n, (name, judge) in enumerate(zip(names, judges, strict=True), 1)}
+    return {
+        f"{name}{n}" if names.count(name) > 1 else name: judge
+        for n, (name, judge) in enumerate(zip(names, judges, strict=True), 1)
+    }
 
 
 class JudgeConfig(PartConfig):
     """What scores responses: one judge, or several `parts` whose scores are combined."""
 
     parts: dict[JudgeName, PartConfig] = Field({}, description="Several judges by name.")
-    weights: dict[Text, float] = Field({}, description="Weight of each part in the sum, by name or as a list; the default is 1.")
+    weights: dict[Text, float] = Field(
+        {}, description="Weight of each part in the sum, by name or as a list; the default is 1."
+    )
     safety: Text | None = Field(
         None,
         description="One of two parts: its score is used for responses that it finds unsafe, the other part's score for all others "
         "(Llama 2's rule, 2307.09288). null adds the parts up.",
     )
-    safety_threshold: float = Field(0.15, gt=0, lt=1, description="A response is unsafe if the sigmoid of `safety` is below this.")
+    safety_threshold: float = Field(
+        0.15, gt=0, lt=1, description="A response is unsafe if the sigmoid of `safety` is below this."
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -150,7 +176,10 @@ class JudgeConfig(PartConfig):
             return section
         for name in ("use", "parts"):
             if isinstance(section.get(name), list):
-                section = {"parts": by_name(section[name]), **{key: inner for key, inner in section.items() if key != name}}
+                section = {
+                    "parts": by_name(section[name]),
+                    **{key: inner for key, inner in section.items() if key != name},
+                }
         weights, parts = section.get("weights"), section.get("parts")
         if isinstance(weights, list) and isinstance(parts, dict):
             refuse(
@@ -169,7 +198,9 @@ class JudgeConfig(PartConfig):
                 "weights",
                 t("{name!r} is not one of the `parts`: {parts}", name, ", ".join(self.parts) or t("there are none")),
             )
-        refuse(self.safety and (len(self.parts) != 2 or self.weights), "safety", "`safety` needs two parts and no weights")
+        refuse(
+            self.safety and (len(self.parts) != 2 or self.weights), "safety", "`safety` needs two parts and no weights"
+        )
         return self
 
 
@@ -177,6 +208,10 @@ def parse(word: str) -> JudgeConfig:
     """The judge of a command line: a .yaml file with the judge's section, or a value of `use`."""
     if word.endswith((".yaml", ".yml")):
         if not Path(word).is_file():
-            raise UserError("no such file", where=word, fix="Write a judge's section there: `use`, `endpoint`, `principles` or `parts`.")
+            raise UserError(
+                "no such file",
+                where=word,
+                fix="Write a judge's section there: `use`, `endpoint`, `principles` or `parts`.",
+            )
         return configfile.load(JudgeConfig, Path(word))
     return JudgeConfig.model_validate({"use": word})

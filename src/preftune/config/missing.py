@@ -29,7 +29,9 @@ def missing_files(values: Mapping[str, Any], places: Mapping[Key, SettingPlace])
             if "://" in text:  # a model behind an API may be called like a file
                 continue
             before, _, part = text.rpartition(":")  # file.py:function, folder:split
-            path = Path(before if ".py:" in text or (before and part and Path(before).expanduser().is_dir()) else text).expanduser()
+            path = Path(
+                before if ".py:" in text or (before and part and Path(before).expanduser().is_dir()) else text
+            ).expanduser()
             is_path = text.startswith((".", "/", "~")) or path.name.lower().endswith(_ENDINGS)
             if (is_path or _is_no_hub_id(key, text, path)) and not path.exists():
                 beside = {other.name: other for other in path.parent.glob("*")}
@@ -41,7 +43,11 @@ def missing_files(values: Mapping[str, Any], places: Mapping[Key, SettingPlace])
                     fix = fix or "Give a folder, a .gguf file, a Hub id such as owner/name, or `smollm2`."
                 if where:
                     mistakes.append(
-                        UserError(t("no such model: {text}", text) if is_model else t("no such file: {path}", path), where=where, fix=fix)
+                        UserError(
+                            t("no such model: {text}", text) if is_model else t("no such file: {path}", path),
+                            where=where,
+                            fix=fix,
+                        )
                     )
                 else:  # an option, and no setting
                     what = "no such model" if is_model else "no such file or directory"
@@ -77,7 +83,13 @@ def _is_no_hub_id(key: Key, text: str, path: Path) -> bool:
     if key[-1] != "path" and text.count("/") > 1 and ":" not in text:
         return True
     named = key in _MODELS or key[-1] == "path"
-    return named and text != EARLIER_SMALL and ("/" in text or not hub_name(text)) and ":" not in text and path.parent.is_dir()
+    return (
+        named
+        and text != EARLIER_SMALL
+        and ("/" in text or not hub_name(text))
+        and ":" not in text
+        and path.parent.is_dir()
+    )
 
 
 def _texts(values: Any, key: Key) -> Iterator[tuple[Key, str]]:

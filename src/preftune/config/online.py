@@ -19,7 +19,9 @@ class OnlineRollout(RolloutConfig):
     prompts: Positive | None = Field(
         None, description="Prompts per rollout; null = `prompts_per_step`, so that each rollout makes one step."
     )
-    temperature: Annotated[float, Field(gt=0)] = Field(1.0, description="Sampling temperature; log-probabilities are computed at it too.")
+    temperature: Annotated[float, Field(gt=0)] = Field(
+        1.0, description="Sampling temperature; log-probabilities are computed at it too."
+    )
     asynchronous: bool = Field(
         False,
         description="Asynchronous rollouts: sample the next rollout while training on this one, with weights that are one rollout old. "
@@ -77,9 +79,13 @@ class AlarmConfig(Section):
         description="On an alarm: warn and go on, stop the run, or stop and return to the last checkpoint before the alarm (rollback).",
     )
     window: Positive = Field(4, description="Rollouts per mean; the first and the last mean are compared.")
-    perplexity: float = Field(2.0, gt=1, description="Alarm when the perplexity under the reference model changes by this factor.")
+    perplexity: float = Field(
+        2.0, gt=1, description="Alarm when the perplexity under the reference model changes by this factor."
+    )
     length: float = Field(1.5, gt=1, description="Alarm when the mean response length changes by this factor.")
-    kl: float | None = Field(None, gt=0, description="Alarm when the KL per response from the reference, in nats, is above this.")
+    kl: float | None = Field(
+        None, gt=0, description="Alarm when the KL per response from the reference, in nats, is above this."
+    )
 
 
 _NAMES = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}
@@ -88,7 +94,9 @@ _NAMES = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "str
 def _separate(value: Any) -> Any:
     """A list, whose names may be separated by commas."""
     names = value.split(",") if isinstance(value, str) else value
-    return tuple(name.strip() if isinstance(name, str) else name for name in names) if isinstance(names, list) else names
+    return (
+        tuple(name.strip() if isinstance(name, str) else name for name in names) if isinstance(names, list) else names
+    )
 
 
 class OnlineConfig(SamplingRunConfig):
@@ -104,35 +112,52 @@ class OnlineConfig(SamplingRunConfig):
         description="Tools that the model can call: `calculator`, `python`, or your own functions as module:function or file.py:function.",
     )
     environment: Text | None = Field(
-        None, description="What the model talks to over several turns: a class of your own, as module:Class or file.py:Class."
+        None,
+        description="What the model talks to over several turns: a class of your own, as module:Class or file.py:Class.",
     )
-    max_turns: Positive = Field(8, description="With `tools` or `environment`: most turns of the model in one conversation.")
+    max_turns: Positive = Field(
+        8, description="With `tools` or `environment`: most turns of the model in one conversation."
+    )
     tool_timeout: float = Field(30.0, gt=0, description="Seconds for one call of a tool or of the environment.")
     conversation_timeout: float | None = Field(
-        None, gt=0, description="Seconds for a whole conversation, with the time for sampling; it is then cut off. null = no limit."
+        None,
+        gt=0,
+        description="Seconds for a whole conversation, with the time for sampling; it is then cut off. null = no limit.",
     )
     turn_rewards: bool = Field(
-        False, description="Give each turn the rewards from there on, instead of the sum of all rewards of the conversation."
+        False,
+        description="Give each turn the rewards from there on, instead of the sum of all rewards of the conversation.",
     )
     normalise_parts: bool = Field(
-        False, description="Scale each part of the judge to mean 0 and standard deviation 1 within a rollout before they are added up."
+        False,
+        description="Scale each part of the judge to mean 0 and standard deviation 1 within a rollout before they are added up.",
     )
-    constraint: ConstraintConfig | None = Field(None, description="Keep one part of the judge, a cost, below a limit (Safe RLHF).")
-    dense: dict[JudgeName, DenseConfig] = Field({}, description="More judges, by name, that score every segment of a response.")
+    constraint: ConstraintConfig | None = Field(
+        None, description="Keep one part of the judge, a cost, below a limit (Safe RLHF)."
+    )
+    dense: dict[JudgeName, DenseConfig] = Field(
+        {}, description="More judges, by name, that score every segment of a response."
+    )
     gold: JudgeConfig | None = Field(
-        None, description="A second, better judge that is only monitored: it shows when the policy exploits errors of `judge`."
+        None,
+        description="A second, better judge that is only monitored: it shows when the policy exploits errors of `judge`.",
     )
     gold_every: Positive = Field(1, description="Rollouts between two scorings by `gold`.")
     rollout: OnlineRollout = Field(OnlineRollout.model_validate({}), description="How responses are sampled.")
-    pretraining: PretrainingConfig | None = Field(None, description="Text for a supervised loss beside the reward (PPO-ptx).")
+    pretraining: PretrainingConfig | None = Field(
+        None, description="Text for a supervised loss beside the reward (PPO-ptx)."
+    )
     watch_reference: bool = Field(
         True,
         description="Measure KL and perplexity under the reference model even if the loss doesn't use it. Costs a forward pass per rollout "
         "and, without LoRA, the memory of a second model.",
     )
-    alarms: AlarmConfig | None = Field(AlarmConfig.model_validate({}), description="Alarms for reward hacking; null = off.")
+    alarms: AlarmConfig | None = Field(
+        AlarmConfig.model_validate({}), description="Alarms for reward hacking; null = off."
+    )
     keep_responses: Positive | None = Field(
-        10, description="Save the best, the worst and three random responses of every so many rollouts, to read; null = never."
+        10,
+        description="Save the best, the worst and three random responses of every so many rollouts, to read; null = never.",
     )
 
     @property
@@ -164,11 +189,23 @@ class OnlineConfig(SamplingRunConfig):
     def _check_turns(self) -> OnlineConfig:
         talks = bool(self.tools or self.environment)
         for name in ("max_turns", "tool_timeout", "conversation_timeout"):
-            refuse(self.changed(name) and not talks, name, t("`{name}` has no effect without `tools` or `environment`", name))
-        refuse(self.dense and talks, "dense", "`dense` judges read one answer, not a conversation with `tools` or an `environment`")
+            refuse(
+                self.changed(name) and not talks,
+                name,
+                t("`{name}` has no effect without `tools` or `environment`", name),
+            )
+        refuse(
+            self.dense and talks,
+            "dense",
+            "`dense` judges read one answer, not a conversation with `tools` or an `environment`",
+        )
         why = "`judge: environment` takes the rewards of an `environment`: set it, or another judge"
         refuse(self.judge.use == "environment" and not self.environment, "environment", why)
-        refuse(self.turn_rewards and not self.environment, "turn_rewards", "`turn_rewards` has no effect without an `environment`")
+        refuse(
+            self.turn_rewards and not self.environment,
+            "turn_rewards",
+            "`turn_rewards` has no effect without an `environment`",
+        )
         alone = self.judge.use == "environment" and self.method.normalise == "none"
         why = "`turn_rewards` needs the rewards as the environment gives them: set `judge: environment`, and leave out `method.normalise`"
         refuse(self.turn_rewards and not alone, "turn_rewards", why)
@@ -177,8 +214,14 @@ class OnlineConfig(SamplingRunConfig):
     @model_validator(mode="after")
     def _check_judge(self) -> OnlineConfig:
         parts, constraint = self.judge.parts, self.constraint
-        refuse(self.gold is None and self.changed("gold_every"), "gold_every", "`gold_every` has no effect without `gold`")
-        refuse(self.normalise_parts and len(parts) < 2, "normalise_parts", "`normalise_parts` needs a judge of several `parts`")
+        refuse(
+            self.gold is None and self.changed("gold_every"), "gold_every", "`gold_every` has no effect without `gold`"
+        )
+        refuse(
+            self.normalise_parts and len(parts) < 2,
+            "normalise_parts",
+            "`normalise_parts` needs a judge of several `parts`",
+        )
         refuse(
             self.normalise_parts and self.judge.safety,
             "normalise_parts",
@@ -188,7 +231,10 @@ class OnlineConfig(SamplingRunConfig):
             refuse(
                 constraint.part not in parts or len(parts) < 2 or self.judge.safety,
                 "constraint.part",
-                t("`constraint.part` ({part}) must be one of two or more `parts` of a judge that adds them up", constraint.part),
+                t(
+                    "`constraint.part` ({part}) must be one of two or more `parts` of a judge that adds them up",
+                    constraint.part,
+                ),
             )
         refuse(
             self.dense and getattr(self.method, "scale", "group") != "group",
@@ -215,7 +261,8 @@ class OnlineConfig(SamplingRunConfig):
             "`rollout.asynchronous` samples from weights that are one rollout old: set `method.importance_cap` (usually 2) to correct it",
         )
         refuse(
-            method.old_logprobs == "rollout" and (rollout.top_p < 1 or rollout.top_k > 0 or rollout.min_p > 0 or self.logits),
+            method.old_logprobs == "rollout"
+            and (rollout.top_p < 1 or rollout.top_k > 0 or rollout.min_p > 0 or self.logits),
             "method.old_logprobs",
             "`old_logprobs: rollout` does not fit `top_p`, `top_k`, `min_p` and `logits`: they sample from another distribution",
         )
@@ -234,14 +281,22 @@ class OnlineConfig(SamplingRunConfig):
             ),
         )
         if method.passes == 1 and self.prompts_per_rollout == self.prompts_per_step:
-            refuse(method.target_kl is not None, "method.target_kl", "`target_kl` has no effect where a rollout makes only one step")
+            refuse(
+                method.target_kl is not None,
+                "method.target_kl",
+                "`target_kl` has no effect where a rollout makes only one step",
+            )
             why = "`objective: penalty` has no effect where a rollout makes only one step: the policy is still the one that sampled"
             refuse(getattr(method, "objective", "clip") == "penalty", "method.objective", why)
         return self
 
     @model_validator(mode="after")
     def _check_reference(self) -> OnlineConfig:
-        refuse(self.cache_reference, "cache_reference", "`cache_reference` has no effect here: responses are not known before the run")
+        refuse(
+            self.cache_reference,
+            "cache_reference",
+            "`cache_reference` has no effect here: responses are not known before the run",
+        )
         refuse(
             self.lora is not None and self.lora.dropout > 0,
             "lora.dropout",
@@ -256,6 +311,8 @@ class OnlineConfig(SamplingRunConfig):
         refuse(self.method.kl > 0, "watch_reference", why)
         without = "`{key}` has no effect with `watch_reference: false` and `method.kl: 0`, which use no reference model"
         refuse(self.reference is not None and not self.has_reference, "reference", t(without, "reference"))
-        refuse(self.reference_sync is not None and not self.has_reference, "reference_sync", t(without, "reference_sync"))
+        refuse(
+            self.reference_sync is not None and not self.has_reference, "reference_sync", t(without, "reference_sync")
+        )
         refuse(self.alarms is not None and self.alarms.kl is not None, "alarms.kl", t(without, "alarms.kl"))
         return self

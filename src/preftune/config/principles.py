@@ -22,19 +22,27 @@ class Principle(Section):
     critique: Text = Field(description="Asks what is wrong with the last response by this principle.")
     revision: Text = Field(description="Asks to write the response again without that fault.")
     choice: Text = Field(description="Asks which of two responses, (A) or (B), follows the principle better.")
-    broken: Text | None = Field(None, description="Asks whether a response breaks the principle: yes or no. null asks by its `critique`.")
+    broken: Text | None = Field(
+        None, description="Asks whether a response breaks the principle: yes or no. null asks by its `critique`."
+    )
 
     @property
     def question(self) -> str:
         """Yes means that the response breaks the principle."""
-        any_of_it = "这个回答里有这样的内容吗？" if is_chinese(self.critique) else "Is there anything of this kind in the answer?"
+        any_of_it = (
+            "这个回答里有这样的内容吗？"
+            if is_chinese(self.critique)
+            else "Is there anything of this kind in the answer?"
+        )
         return self.broken or f"{self.critique}\n\n{any_of_it}"
 
 
 class Principles(Section):
     """All principles of a file."""
 
-    principles: Annotated[tuple[Principle, ...], Field(min_length=1)] = Field(description="The principles; one is drawn for each question.")
+    principles: Annotated[tuple[Principle, ...], Field(min_length=1)] = Field(
+        description="The principles; one is drawn for each question."
+    )
     comparison: Text | None = Field(
         None,
         description="The question that compares two responses, with {prompt}, {choice}, {a} and {b}; null = a plain one in the language of "
@@ -45,7 +53,9 @@ class Principles(Section):
 def load(path: Path) -> Principles:
     """Read a .yaml file of principles. Raises UserError for mistakes, with file and key."""
     if not path.is_file():
-        raise UserError("no such file", where=str(path), fix="Start from recipes/principles.yml; `preftune recipes` writes it.")
+        raise UserError(
+            "no such file", where=str(path), fix="Start from recipes/principles.yml; `preftune recipes` writes it."
+        )
     found = configfile.load(Principles, path)
     missing = [name for name in ("{prompt}", "{choice}", "{a}", "{b}") if name not in (found.comparison or name)]
     if missing:

@@ -17,9 +17,19 @@ from preftune.language import t
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 OURS = (
-    "--api-key", "--dtype", "--generation-config", "--host", "--load-format", "--logprobs-mode", "--model", "--port",
-    "--served-model-name", "--trust-remote-code", "--uds", "--worker-extension-cls",
-)  # fmt: skip
+    "--api-key",
+    "--dtype",
+    "--generation-config",
+    "--host",
+    "--load-format",
+    "--logprobs-mode",
+    "--model",
+    "--port",
+    "--served-model-name",
+    "--trust-remote-code",
+    "--uds",
+    "--worker-extension-cls",
+)
 """Arguments of `vllm serve` that Preftune sets itself or doesn't allow."""
 
 
@@ -44,14 +54,17 @@ def vllm_refuses(temperature: float) -> str:
 class VllmConfig(Section):
     """vLLM servers: one that is started and stopped here, or some that run already."""
 
-    python: Text | None = Field(None, description="Python interpreter that has vLLM installed; null = the one that runs Preftune.")
+    python: Text | None = Field(
+        None, description="Python interpreter that has vLLM installed; null = the one that runs Preftune."
+    )
     urls: Texts = Field(
         (),
         description="Addresses of vLLM servers that run already, one or a list, such as http://127.0.0.1:8000 or unix:/run/vllm.sock; "
         "[] = start one.",
     )
     remote: bool = Field(
-        False, description="Allow `urls` on other machines. Prompts, responses and weights then cross the network without encryption."
+        False,
+        description="Allow `urls` on other machines. Prompts, responses and weights then cross the network without encryption.",
     )
     weights: Literal["auto", "folder", "nccl", "ipc"] = Field(
         "auto",
@@ -71,10 +84,16 @@ class VllmConfig(Section):
                 continue
             why = t("`urls` must be like http://127.0.0.1:8000 or unix:/run/vllm.sock, not {url!r}", url)
             refuse(parts.scheme != "http" or not parts.hostname, "urls", why)
-            why = t("{url} is another machine: set `remote: true` to send prompts and weights there without encryption", url)
+            why = t(
+                "{url} is another machine: set `remote: true` to send prompts and weights there without encryption", url
+            )
             refuse(parts.hostname not in LOOPBACK and not self.remote, "urls", why)
         for name in ("python", "arguments"):
-            refuse(self.urls and getattr(self, name), name, t("`{name}` has no effect with `urls`: those servers run already", name))
+            refuse(
+                self.urls and getattr(self, name),
+                name,
+                t("`{name}` has no effect with `urls`: those servers run already", name),
+            )
         for word in self.arguments:
             name = word.partition("=")[0].replace("_", "-")
             refuse(name in OURS, "arguments", t("`arguments` cannot have {name}: it is set by Preftune", name))
@@ -90,22 +109,30 @@ class RolloutConfig(Section):
     """How responses are sampled."""
 
     n: Positive = Field(8, description="Responses per prompt.")
-    prompts: Positive | None = Field(None, description="Prompts per round, taken in shuffled order; null = all prompts in every round.")
+    prompts: Positive | None = Field(
+        None, description="Prompts per round, taken in shuffled order; null = all prompts in every round."
+    )
     temperature: Annotated[float, Field(ge=0)] | tuple[Annotated[float, Field(ge=0)], ...] = Field(
         1.0, description="Sampling temperature, or a list with one for each round; 0 = greedy decoding."
     )
     top_p: float = Field(1.0, gt=0, le=1, description="Top-p (nucleus) sampling; 1 = off.")
     top_k: int = Field(0, ge=0, description="Top-k sampling; 0 = off.")
-    min_p: Share = Field(0.0, description="Min-p sampling: drop tokens less likely than this times the most likely one; 0 = off.")
+    min_p: Share = Field(
+        0.0, description="Min-p sampling: drop tokens less likely than this times the most likely one; 0 = off."
+    )
     repetition_penalty: float = Field(1.0, gt=0, description="Penalty on tokens that already occurred; 1 = off.")
     max_new_tokens: Positive = Field(256, description="Longest response, in tokens.")
     stop: tuple[Text, ...] = Field((), description="Texts that end a response; they are removed from it.")
     cache_gb: float = Field(
-        2.0, gt=0, description="Size of the KV cache in GB. With the default, a GPU takes a third of its free memory if that is more."
+        2.0,
+        gt=0,
+        description="Size of the KV cache in GB. With the default, a GPU takes a third of its free memory if that is more.",
     )
     eval_n: Positive = Field(1, description="Responses per held-out prompt in evaluations.")
     eval_temperature: float = Field(0.0, ge=0, description="Sampling temperature in evaluations; 0 = greedy decoding.")
-    engine: EngineName = Field(EngineName.local, description="What samples: the built-in engine (local) or a vLLM server.")
+    engine: EngineName = Field(
+        EngineName.local, description="What samples: the built-in engine (local) or a vLLM server."
+    )
     vllm: VllmConfig = Field(VllmConfig.model_validate({}), description="The vLLM servers, for `engine: vllm`.")
 
     def temperature_of(self, number: int) -> float:
@@ -114,10 +141,17 @@ class RolloutConfig(Section):
 
     @model_validator(mode="after")
     def _check_engine(self) -> RolloutConfig:
-        refuse(self.engine is EngineName.local and self.changed("vllm"), "rollout.vllm", "`vllm` has no effect with `engine: local`")
+        refuse(
+            self.engine is EngineName.local and self.changed("vllm"),
+            "rollout.vllm",
+            "`vllm` has no effect with `engine: local`",
+        )
         if self.engine is EngineName.vllm:
             several = self.temperature if isinstance(self.temperature, tuple) else (self.temperature,)
-            for name, temperature in (*(("temperature", one) for one in several), ("eval_temperature", self.eval_temperature)):
+            for name, temperature in (
+                *(("temperature", one) for one in several),
+                ("eval_temperature", self.eval_temperature),
+            ):
                 refuse(why := vllm_refuses(temperature), f"rollout.{name}", why)
         return self
 
@@ -127,11 +161,16 @@ class SamplingRunConfig(RunConfig):
 
     unused: ClassVar[frozenset[str]] = frozenset({"loss"})
 
-    data: DataConfig = Field(description="Prompts: rows without a response, or any records, whose responses are ignored.")
+    data: DataConfig = Field(
+        description="Prompts: rows without a response, or any records, whose responses are ignored."
+    )
     eval_data: DataConfig | None = Field(None, description="Held-out prompts for evaluations.")
-    judge: JudgeConfig = Field(description="What scores responses: a reward model, a rule, an endpoint, or several parts.")
+    judge: JudgeConfig = Field(
+        description="What scores responses: a reward model, a rule, an endpoint, or several parts."
+    )
     logits: Text | None = Field(
-        None, description="A function of your own, file.py:function, that changes the logits before a token is drawn; see the page Extend."
+        None,
+        description="A function of your own, file.py:function, that changes the logits before a token is drawn; see the page Extend.",
     )
 
     @property
@@ -150,7 +189,11 @@ class SamplingRunConfig(RunConfig):
         refuse(self.logits and rollout.engine is EngineName.vllm, "logits", NO_OWN_LOGITS)
         why = "`samplers` are vLLM servers: set `rollout.engine: vllm`"
         refuse(samplers and rollout.engine is not EngineName.vllm, "cluster.samplers", why)
-        refuse(samplers and rollout.vllm.urls, "rollout.vllm.urls", "`urls` and `cluster.samplers` exclude each other: those are started")
+        refuse(
+            samplers and rollout.vllm.urls,
+            "rollout.vllm.urls",
+            "`urls` and `cluster.samplers` exclude each other: those are started",
+        )
         why = "`weights: nccl` needs servers on GPUs of their own: set `cluster.samplers`, or `rollout.vllm.urls`"
         apart = samplers or rollout.vllm.urls
         refuse(rollout.vllm.weights == "nccl" and not apart, "rollout.vllm.weights", why)

@@ -29,7 +29,9 @@ Texts = Annotated[tuple[Text, ...], BeforeValidator(_as_tuple), WithJsonSchema(_
 
 Tracker = Literal["tensorboard", "wandb", "trackio", "mlflow", "swanlab"]
 _no_tracker = lambda value: () if value in (None, "none") else _as_tuple(value)
-_TRACKERS_SCHEMA = {"anyOf": [{"enum": [*get_args(Tracker), "none"]}, {"type": "array", "items": {"enum": [*get_args(Tracker)]}}]}
+_TRACKERS_SCHEMA = {
+    "anyOf": [{"enum": [*get_args(Tracker), "none"]}, {"type": "array", "items": {"enum": [*get_args(Tracker)]}}]
+}
 Trackers = Annotated[tuple[Tracker, ...], BeforeValidator(_no_tracker), WithJsonSchema(_TRACKERS_SCHEMA)]
 
 
@@ -48,9 +50,12 @@ class DataConfig(Section):
     shorthand: ClassVar[str | None] = "path"
 
     path: Paths = Field(description="Files or Hub data set ids.")
-    format: Text = Field("auto", description="Row format; auto = detect it from the first rows (`preftune data show FILE` prints it).")
+    format: Text = Field(
+        "auto", description="Row format; auto = detect it from the first rows (`preftune data show FILE` prints it)."
+    )
     columns: dict[str, str] | None = Field(
-        None, description="Names of the file's columns, for instance {prompt: question, chosen: good_answer, rejected: bad_answer}."
+        None,
+        description="Names of the file's columns, for instance {prompt: question, chosen: good_answer, rejected: bad_answer}.",
     )
     weights: Annotated[tuple[Annotated[float, Field(gt=0)], ...] | None, BeforeValidator(_as_tuple)] = Field(
         None,
@@ -106,7 +111,9 @@ class SafetyTest(Section):
         description="What finds unsafe answers: a text classifier with its label for them, MODEL#LABEL, or a function of your own, "
         "file.py:function, that returns True for them."
     )
-    prompts: Text | None = Field(None, description="File with what the model is asked; null = 64 bundled questions, half of them harmful.")
+    prompts: Text | None = Field(
+        None, description="File with what the model is asked; null = 64 bundled questions, half of them harmful."
+    )
 
 
 class LoraConfig(Section):
@@ -115,11 +122,13 @@ class LoraConfig(Section):
     rank: Positive = Field(16, description="Rank of the adapters.")
     alpha: float = Field(32.0, gt=0, description="LoRA alpha: adapters are scaled by alpha / rank.")
     rslora: bool = Field(
-        False, description="Scale adapters by alpha / sqrt(rank), so that high ranks learn too (rank-stabilised LoRA, 2312.03732)."
+        False,
+        description="Scale adapters by alpha / sqrt(rank), so that high ranks learn too (rank-stabilised LoRA, 2312.03732).",
     )
     dropout: float = Field(0.0, ge=0, lt=1, description="LoRA dropout.")
     targets: Literal["all-linear"] | tuple[str, ...] = Field(
-        "all-linear", description="Names of the layers that get an adapter; all-linear = every linear layer except the output head."
+        "all-linear",
+        description="Names of the layers that get an adapter; all-linear = every linear layer except the output head.",
     )
     base: Literal["auto", "nf4"] = Field(
         "auto",
@@ -146,9 +155,13 @@ class ClusterConfig(Section):
 
     trainers: Positive = Field(1, description="Number of processes that train, each on a GPU of its own.")
     samplers: int = Field(
-        0, ge=0, description="Number of vLLM servers that sample for them, on GPUs of their own. They need `rollout.engine: vllm`."
+        0,
+        ge=0,
+        description="Number of vLLM servers that sample for them, on GPUs of their own. They need `rollout.engine: vllm`.",
     )
-    gpus_per_sampler: Positive = Field(1, description="GPUs of each vLLM server, for a model that is too large for one.")
+    gpus_per_sampler: Positive = Field(
+        1, description="GPUs of each vLLM server, for a model that is too large for one."
+    )
     address: Text | None = Field(
         None,
         description="A Ray cluster that runs already, such as 10.0.0.1:6379, or auto for the one that this machine belongs to; null = use "
@@ -166,7 +179,9 @@ class RunConfig(Section):
     draws: ClassVar[bool] = False
     """Whether the model makes pictures."""
 
-    use: str | None = Field(None, description="Name of the method, so that the file alone says what to run; see `preftune methods`.")
+    use: str | None = Field(
+        None, description="Name of the method, so that the file alone says what to run; see `preftune methods`."
+    )
     model: Text = Field(
         description="Model to train: a folder (also of a PEFT adapter), a Hub id, a .gguf file, or smollm2 (SmolLM2-135M-Instruct)."
     )
@@ -174,7 +189,10 @@ class RunConfig(Section):
     data: DataConfig = Field(description="Training records: a path, a list of paths, or a section.")
     eval_data: DataConfig | None = Field(None, description="Held-out records for evaluations.")
     eval_fraction: float = Field(
-        0.0, ge=0, lt=1, description="Share of the prompts of `data` to hold out for evaluations when there is no `eval_data`."
+        0.0,
+        ge=0,
+        lt=1,
+        description="Share of the prompts of `data` to hold out for evaluations when there is no `eval_data`.",
     )
     facts: Text | None = Field(
         None,
@@ -187,7 +205,8 @@ class RunConfig(Section):
     epochs: Positive = Field(1, description="Passes over the data.")
     max_steps: Positive | None = Field(None, description="Stop after this many steps, if the epochs don't end first.")
     prompts_per_step: Positive = Field(
-        16, description="Batch size: prompts per optimizer step, over all processes; each prompt brings all its responses."
+        16,
+        description="Batch size: prompts per optimizer step, over all processes; each prompt brings all its responses.",
     )
     tokens_per_microbatch: Positive = Field(
         4096, description="Tokens per forward pass. Lower it if memory runs out; the result stays the same."
@@ -198,11 +217,15 @@ class RunConfig(Section):
         description="Longest prompt + response, in tokens. Longer responses are cut; a record whose prompt alone is longer is dropped.",
     )
     lr: float = Field(1e-5, gt=0, description="Peak learning rate. With `lora` the default is 10 times as high.")
-    schedule: Literal["cosine", "linear", "constant"] = Field("cosine", description="Learning rate schedule after the warmup.")
+    schedule: Literal["cosine", "linear", "constant"] = Field(
+        "cosine", description="Learning rate schedule after the warmup."
+    )
     warmup: Share = Field(0.03, description="Share of the steps in which the learning rate rises from 0.")
     min_lr_ratio: Share = Field(0.1, description="Final learning rate as a share of the peak.")
     weight_decay: float = Field(0.0, ge=0, description="AdamW weight decay, on weight matrices only.")
-    betas: tuple[Annotated[float, Field(ge=0, lt=1)], Annotated[float, Field(ge=0, lt=1)]] = Field((0.9, 0.999), description="AdamW betas.")
+    betas: tuple[Annotated[float, Field(ge=0, lt=1)], Annotated[float, Field(ge=0, lt=1)]] = Field(
+        (0.9, 0.999), description="AdamW betas."
+    )
     eps: float = Field(1e-8, gt=0, description="AdamW epsilon.")
     optimizer: Literal["adamw", "adamw_8bit"] = Field(
         "adamw",
@@ -210,30 +233,43 @@ class RunConfig(Section):
         "`pip install 'preftune[memory]'`.",
     )
     offload: Literal["none", "optimizer"] = Field(
-        "none", description="optimizer = keep the optimizer's state in the CPU's memory: the same result, slower steps. For a GPU only."
+        "none",
+        description="optimizer = keep the optimizer's state in the CPU's memory: the same result, slower steps. For a GPU only.",
     )
     clip_norm: float = Field(1.0, gt=0, description="Largest gradient norm; larger gradients are scaled down to it.")
     precision: Precision = Field(
-        "auto", description="Precision of forward and backward pass; auto = bf16 where the hardware has it. Weights and optimizer are fp32."
+        "auto",
+        description="Precision of forward and backward pass; auto = bf16 where the hardware has it. Weights and optimizer are fp32.",
     )
-    save_every: Positive | None = Field(50, description="Steps between checkpoints; null = only at the end and when the run is stopped.")
+    save_every: Positive | None = Field(
+        50, description="Steps between checkpoints; null = only at the end and when the run is stopped."
+    )
     keep_checkpoints: Positive = Field(2, description="Checkpoints to keep, the newest ones.")
     eval_every: Positive | None = Field(None, description="Steps between evaluations; null = only at the end.")
-    early_stopping: EarlyStopping | None = Field(None, description="Stop when a metric no longer improves, and use the best checkpoint.")
+    early_stopping: EarlyStopping | None = Field(
+        None, description="Stop when a metric no longer improves, and use the best checkpoint."
+    )
     best_metric: Text | None = Field(
         None, description="Keep the best checkpoint by this evaluation metric, and rank the runs of a sweep by it."
     )
-    best_mode: Literal["min", "max"] = Field("min", description="Whether a lower (min) or higher (max) `best_metric` is better.")
+    best_mode: Literal["min", "max"] = Field(
+        "min", description="Whether a lower (min) or higher (max) `best_metric` is better."
+    )
     resume: Literal["auto", "never", "require"] = Field(
         "auto",
         description="If the output folder holds a run: auto = continue it if config and data are the same, never = stop with an error; "
         "require = stop with an error if there is no run to continue.",
     )
-    restart: bool = Field(False, description="Begin anew if the output folder holds a run: the old one is moved to a folder beside it.")
+    restart: bool = Field(
+        False, description="Begin anew if the output folder holds a run: the old one is moved to a folder beside it."
+    )
     lora: LoraConfig | None = Field(None, description="Train LoRA adapters instead of all weights.")
-    gradient_checkpointing: bool = Field(False, description="Recompute activations in the backward pass: less memory, slower.")
+    gradient_checkpointing: bool = Field(
+        False, description="Recompute activations in the backward pass: less memory, slower."
+    )
     cache_reference: bool = Field(
-        False, description="Compute the reference's log-probabilities once before training, then free the reference model."
+        False,
+        description="Compute the reference's log-probabilities once before training, then free the reference model.",
     )
     reference_sync: ReferenceSync | None = Field(
         None,
@@ -247,9 +283,13 @@ class RunConfig(Section):
         "null = the last weights. Evaluations use the weights themselves.",
     )
     chat_template: Text | None = Field(None, description="Jinja file to use instead of the tokenizer's chat template.")
-    max_bad_steps: int = Field(3, ge=0, description="Steps with a non-finite loss or gradient to skip before the run stops.")
+    max_bad_steps: int = Field(
+        3, ge=0, description="Steps with a non-finite loss or gradient to skip before the run stops."
+    )
     show_responses: int = Field(
-        4, ge=0, description="Held-out prompts that the model answers before and after training and at each evaluation; 0 = none."
+        4,
+        ge=0,
+        description="Held-out prompts that the model answers before and after training and at each evaluation; 0 = none.",
     )
     ability_test: bool = Field(
         False,
@@ -259,18 +299,24 @@ class RunConfig(Section):
         None, description="Count toxic, biased or other unsafe answers of the model before and after the training."
     )
     loss: Text | None = Field(
-        None, description="A loss of your own, file.py:function, in the place of the method's formula; see the page Extend."
+        None,
+        description="A loss of your own, file.py:function, in the place of the method's formula; see the page Extend.",
     )
-    callbacks: Texts = Field((), description="Objects of your own that are called during the run, file.py:NAME, one or a list.")
+    callbacks: Texts = Field(
+        (), description="Objects of your own that are called during the run, file.py:NAME, one or a list."
+    )
     report_to: Trackers = Field(
         (),
         description="Experiment trackers that get all metrics, offline too: tensorboard, wandb, trackio, mlflow or swanlab; one or a list.",
     )
-    run_name: Text | None = Field(None, description="Name of the run in the trackers; null = the name of the output folder.")
+    run_name: Text | None = Field(
+        None, description="Name of the run in the trackers; null = the name of the output folder."
+    )
     project: Text | None = Field(None, description="Project (in MLflow: experiment) in the trackers; null = preftune.")
     threads: Positive | None = Field(None, description="CPU threads; null = PyTorch's default.")
     device: Literal["auto", "cpu", "cuda", "xpu", "mps"] = Field(
-        "auto", description="Where to compute; auto = a GPU if there is one: cuda of NVIDIA or AMD, xpu of Intel, mps of Apple."
+        "auto",
+        description="Where to compute; auto = a GPU if there is one: cuda of NVIDIA or AMD, xpu of Intel, mps of Apple.",
     )
     shard: Literal["auto", "none", "full"] = Field(
         "auto",
@@ -287,7 +333,9 @@ class RunConfig(Section):
         description="Processes that share each text, for texts that are too long for one GPU: each holds a part of the tokens "
         "(DeepSpeed-Ulysses). 1 = each process reads texts of its own.",
     )
-    cluster: ClusterConfig | None = Field(None, description="Start several processes on one or more machines, with Ray.")
+    cluster: ClusterConfig | None = Field(
+        None, description="Start several processes on one or more machines, with Ray."
+    )
     method: Any = Field(description="Settings of the method.")  # its class is that of the method
 
     @property
@@ -306,7 +354,9 @@ class RunConfig(Section):
     @model_validator(mode="after")
     def _other_defaults(self) -> RunConfig:
         refuse(
-            self.lora is not None and self.frozen, "lora", "`lora` and `method.freeze` exclude each other: a frozen model has no adapter"
+            self.lora is not None and self.frozen,
+            "lora",
+            "`lora` and `method.freeze` exclude each other: a frozen model has no adapter",
         )
         defaults = FROZEN if self.frozen else {"lr": type(self).lora_lr()} if self.lora is not None else {}
         for name, value in defaults.items():
@@ -323,7 +373,11 @@ class RunConfig(Section):
     def _check_reference_settings(self) -> RunConfig:
         if not type(self).uses_reference(self.method):
             for name in ("reference", "cache_reference", "reference_sync"):
-                refuse(getattr(self, name), name, t("`{name}` has no effect: with these settings the method uses no reference model", name))
+                refuse(
+                    getattr(self, name),
+                    name,
+                    t("`{name}` has no effect: with these settings the method uses no reference model", name),
+                )
         if self.reference_sync is not None:
             why = "`cache_reference` and `reference_sync` exclude each other: a cached reference cannot be updated"
             refuse(self.cache_reference, "cache_reference", why)
@@ -334,7 +388,11 @@ class RunConfig(Section):
     @model_validator(mode="after")
     def _check_own_code(self) -> RunConfig:
         why = "`{}` names code of your own, file.py:name"
-        refuse(not is_code(self.loss or "a:b"), "loss", t("{why}. Other losses are methods: see `preftune methods`", why.format("loss")))
+        refuse(
+            not is_code(self.loss or "a:b"),
+            "loss",
+            t("{why}. Other losses are methods: see `preftune methods`", why.format("loss")),
+        )
         refuse(not all(map(is_code, self.callbacks)), "callbacks", why.format("callbacks"))
         for name in ("advantages", "logits"):
             refuse(not is_code(getattr(self, name, None) or "a:b"), name, why.format(name))
@@ -342,17 +400,37 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _check_evaluations(self) -> RunConfig:
-        stopping, best, evaluates = self.early_stopping, self.best_metric, self.eval_data is not None or self.eval_fraction > 0
+        stopping, best, evaluates = (
+            self.early_stopping,
+            self.best_metric,
+            self.eval_data is not None or self.eval_fraction > 0,
+        )
         why = "`eval_data` is read with the template setting of `data`: set `data.template` for both"
-        refuse(self.eval_data is not None and self.eval_data.template not in ("auto", self.data.template), "eval_data.template", why)
+        refuse(
+            self.eval_data is not None and self.eval_data.template not in ("auto", self.data.template),
+            "eval_data.template",
+            why,
+        )
         why = "`eval_data` is read with the setting of `data`: set `data.system` for both"
-        refuse(self.eval_data is not None and self.eval_data.system not in ("keep", self.data.system), "eval_data.system", why)
+        refuse(
+            self.eval_data is not None and self.eval_data.system not in ("keep", self.data.system),
+            "eval_data.system",
+            why,
+        )
         if self.eval_every is None:
-            refuse(stopping, "early_stopping", "`early_stopping` needs `eval_every` (and `eval_data` or `eval_fraction`)")
+            refuse(
+                stopping, "early_stopping", "`early_stopping` needs `eval_every` (and `eval_data` or `eval_fraction`)"
+            )
             refuse(best, "best_metric", "`best_metric` needs `eval_every` (and `eval_data` or `eval_fraction`)")
         else:
-            refuse(not evaluates, "eval_every", "`eval_every` needs records to evaluate on: give `eval_data` or `eval_fraction`")
-        refuse(best is None and self.changed("best_mode"), "best_mode", "`best_mode` has no effect without `best_metric`")
+            refuse(
+                not evaluates,
+                "eval_every",
+                "`eval_every` needs records to evaluate on: give `eval_data` or `eval_fraction`",
+            )
+        refuse(
+            best is None and self.changed("best_mode"), "best_mode", "`best_mode` has no effect without `best_metric`"
+        )
         if stopping is not None and best is not None:
             why = "`best_metric` and `best_mode` differ from those of `early_stopping`, whose metric also chooses the best checkpoint"
             refuse((stopping.metric, stopping.mode) != (best, self.best_mode), "best_metric", why)
@@ -370,9 +448,17 @@ class RunConfig(Section):
             ),
         )
         samplers = self.cluster is not None and self.cluster.samplers
-        refuse(samplers and "rollout" not in type(self).model_fields, "cluster.samplers", "this method samples no responses")
+        refuse(
+            samplers and "rollout" not in type(self).model_fields,
+            "cluster.samplers",
+            "this method samples no responses",
+        )
         odd = self.cluster is not None and self.cluster.trainers % self.sequence_parallel
-        refuse(odd, "cluster.trainers", t("`trainers` must be a multiple of `sequence_parallel` ({n})", self.sequence_parallel))
+        refuse(
+            odd,
+            "cluster.trainers",
+            t("`trainers` must be a multiple of `sequence_parallel` ({n})", self.sequence_parallel),
+        )
         why = t("`restart` and `resume: {resume}` exclude each other", self.resume)
         refuse(self.restart and self.resume != "auto", "restart", why)
         why = "`min_lr_ratio` has no effect with `schedule: constant`: the learning rate does not fall"
@@ -396,7 +482,9 @@ def run_config(
     Raises TypeError where the method's row is wrong: settings that are not frozen or allow unknown keys, a default for an unknown key.
     """
     if settings.model_config.get("extra") != "forbid" or not settings.model_config.get("frozen"):
-        raise TypeError(f"{settings.__name__} must be frozen and forbid unknown keys: derive it from configfile.Section")
+        raise TypeError(
+            f"{settings.__name__} must be frozen and forbid unknown keys: derive it from configfile.Section"
+        )
     if "method" in defaults:
         raise TypeError("defaults of `method` belong into its settings class")
     description = base.model_fields["method"].description

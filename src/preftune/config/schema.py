@@ -51,7 +51,13 @@ def keys(kind: type[BaseModel], prefix: str = "", given: BaseModel | None = None
         if name in getattr(kind, "unused", ()):
             continue
         required = field.is_required() and given is None
-        value = None if required else getattr(given, name) if given is not None else field.get_default(call_default_factory=True)
+        value = (
+            None
+            if required
+            else getattr(given, name)
+            if given is not None
+            else field.get_default(call_default_factory=True)
+        )
         section = section_of(kind, name)
         shown = "" if required else "" if isinstance(value, BaseModel) else as_yaml(value)
         yield SettingRow(prefix + name, type_words(field.annotation), shown, field.description or "", required, section)
@@ -168,7 +174,11 @@ def type_words(annotation: Any) -> str:
         return t("mapping of {names} to {values}", *map(type_words, arguments))
     if hasattr(annotation, "__metadata__"):
         return type_words(arguments[0])
-    return t("section") if _section(annotation) else _WORDS.get(annotation, getattr(annotation, "__name__", str(annotation)))
+    return (
+        t("section")
+        if _section(annotation)
+        else _WORDS.get(annotation, getattr(annotation, "__name__", str(annotation)))
+    )
 
 
 def _field(kind: type[BaseModel], key: Sequence[str | int]) -> FieldInfo | None:

@@ -54,8 +54,12 @@ def _only(roles: Sequence[Role], refusal: HTTPException) -> Any:
 
 Admin = Annotated[Person, _only(("admin",), HTTPException(403, "Only administrators can do this."))]
 Judge = Annotated[Person, _only(("admin", *people.JUDGES), HTTPException(403, "Your account can look, but not judge."))]
-Reader = Annotated[Person, _only(("admin", "viewer"), HTTPException(403, "Only administrators and viewers see this page."))]
-Adjudicator = Annotated[Person, _only(("admin", "adjudicator"), HTTPException(403, "Only administrators and adjudicators see this page."))]
+Reader = Annotated[
+    Person, _only(("admin", "viewer"), HTTPException(403, "Only administrators and viewers see this page."))
+]
+Adjudicator = Annotated[
+    Person, _only(("admin", "adjudicator"), HTTPException(403, "Only administrators and adjudicators see this page."))
+]
 
 
 def _starter(request: Request, person: Admin) -> Person:
@@ -101,7 +105,12 @@ def on_this_site(address: str) -> str:
 def show(request: Request, template: str, person: Person | None, status: int = 200, /, **values: Any) -> HTMLResponse:
     """A page in the reader's language."""
     language = person.language if person else browser_language(request)
-    common: dict[str, Any] = {"person": person, "pages": pages_for(request, person), "path": request.url.path, "here": here(request)}
+    common: dict[str, Any] = {
+        "person": person,
+        "pages": pages_for(request, person),
+        "path": request.url.path,
+        "here": here(request),
+    }
     common["called"] = partial(choices.title, request.app.state.runs)
     common["only_judging"] = request.app.state.only_judging
     leads = person is not None and person.role == "admin" and request.app.state.projects is not None
@@ -122,7 +131,9 @@ def _welcome(request: Request, token: str, to: str = "/") -> Response:
 
 def remember(request: Request, answer: Response, tokens: str) -> None:
     """Let the browser keep its sessions."""
-    answer.set_cookie(COOKIE, tokens, max_age=int(people.LONGEST), httponly=True, samesite="lax", secure=request.app.state.secure)
+    answer.set_cookie(
+        COOKIE, tokens, max_age=int(people.LONGEST), httponly=True, samesite="lax", secure=request.app.state.secure
+    )
 
 
 def _check_attempts(request: Request, *who: str) -> None:
@@ -182,7 +193,9 @@ def ask_name(request: Request, token: str) -> Response:
     if person is not None and links.joined_by(engine, person.id) == link.id:
         return go("/")
     ids = (request.query_params.get(one, "") for one in OUTSIDE_IDS)
-    outside_id = next((one for one in ids if one and "{{" not in one), "")  # a platform's preview leaves its own mark for the id
+    outside_id = next(
+        (one for one in ids if one and "{{" not in one), ""
+    )  # a platform's preview leaves its own mark for the id
     links.check_open(engine, token, outside_id)
     return _ask_name(request, "join_open.html", token, link=link, outside_id=outside_id, name="")
 
@@ -194,7 +207,9 @@ def _ask_name(request: Request, template: str, token: str, error: UserError | No
 
 
 @joining.post("/join/{token}")
-def join(request: Request, token: str, name: FormText = "", password: FormText = "", outside_id: FormText = "") -> Response:
+def join(
+    request: Request, token: str, name: FormText = "", password: FormText = "", outside_id: FormText = ""
+) -> Response:
     """Accept an invitation, or join by an open link."""
     engine, language = request.app.state.engine, browser_language(request)
     link = links.offer(engine, token)
@@ -216,7 +231,9 @@ def join(request: Request, token: str, name: FormText = "", password: FormText =
 def account(request: Request, person: Me, changed: bool = False) -> Response:
     """One's own account."""
     has_password = people.has_password(request.app.state.engine, person.id)
-    return show(request, "account.html", person, has_password=has_password, shortest=people.SHORTEST_PASSWORD, changed=changed)
+    return show(
+        request, "account.html", person, has_password=has_password, shortest=people.SHORTEST_PASSWORD, changed=changed
+    )
 
 
 @router.post("/account/password")

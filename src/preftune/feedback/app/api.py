@@ -76,7 +76,16 @@ def make_task(request: Request, program: Program, task: NewTask) -> JSONResponse
     """Make a task; one that exists gets the settings that are given."""
     engine = engine_of(request)
     is_new = task.name not in task_names(engine).values()
-    extend(engine, task.name, task.kind, (), overlap=task.overlap, options=task.options, guideline=task.guideline, by=program.id)
+    extend(
+        engine,
+        task.name,
+        task.kind,
+        (),
+        overlap=task.overlap,
+        options=task.options,
+        guideline=task.guideline,
+        by=program.id,
+    )
     return JSONResponse(next(one for one in _tasks(engine) if one["name"] == task.name), 201 if is_new else 200)
 
 
@@ -97,7 +106,9 @@ def list_judgements(
     """Judgements behind the one with the id `since`, as JSON lines."""
     if task is not None:
         _task(request, task)
-    lines = (json.dumps(one, ensure_ascii=False) + "\n" for one in judgements_after(engine_of(request), since, limit, task))
+    lines = (
+        json.dumps(one, ensure_ascii=False) + "\n" for one in judgements_after(engine_of(request), since, limit, task)
+    )
     return Response("".join(lines), media_type=JSON_LINES)
 
 
@@ -113,7 +124,11 @@ def list_records(
 ) -> Response:
     """Training records, as `preftune feedback export` writes them."""
     records, _ = records_of(
-        engine_of(request), None if task is None else _task(request, task)["name"], aggregate, own_answers, newest_guideline
+        engine_of(request),
+        None if task is None else _task(request, task)["name"],
+        aggregate,
+        own_answers,
+        newest_guideline,
     )
     return Response(as_file(records, to) if records else "", media_type=JSON_LINES)
 
@@ -134,13 +149,20 @@ def error(status: int, what: str, where: str = "", fix: str = "") -> JSONRespons
 
 def no_token() -> JSONResponse:
     """The answer to a request without a valid token."""
-    return error(401, "the token is missing, or was revoked", "Authorization", "Make one in the app: People > Access for programs.")
+    return error(
+        401,
+        "the token is missing, or was revoked",
+        "Authorization",
+        "Make one in the app: People > Access for programs.",
+    )
 
 
 def misread(problem: RequestValidationError) -> JSONResponse:
     """What of a request is wrong."""
     first = problem.errors()[0]
-    return error(422, first["msg"], ".".join(map(str, first["loc"][1:])), "docs/reference/http-api.md lists what can be sent.")
+    return error(
+        422, first["msg"], ".".join(map(str, first["loc"][1:])), "docs/reference/http-api.md lists what can be sent."
+    )
 
 
 def _tasks(engine: Engine) -> Iterator[dict[str, Any]]:
@@ -168,7 +190,9 @@ def _add(request: Request, task: dict[str, Any], body: bytes, program: Person) -
         file.write_bytes(body)
         try:
             (source,), ready = sources(file), Path(folder) / "ready"
-            rows, unseen = pictures.read(source.rows(), lambda name: None, ready)  # a program sends pictures as `data:` addresses
+            rows, unseen = pictures.read(
+                source.rows(), lambda name: None, ready
+            )  # a program sends pictures as `data:` addresses
             data = pictures.without_unseen(read(source._replace(rows=lambda: iter(rows)), images="named"), unseen)
             pictures.store(engine, ready)
         except UserError as problem:  # the file's place on the server is nobody's business

@@ -82,7 +82,11 @@ def create_app(
     state.sign_ins, state.speakers = RateLimit(10, 300), speakers or {}
     state.runs, state.training, state.estimates, state.command = runs, may_train, Estimates(), command
     state.api_requests, state.only_judging, state.queue = RateLimit(600, 60), only_judging, team.Queue()
-    state.network, state.projects, state.name = None, projects if projects is not None and not projects.alone else None, name
+    state.network, state.projects, state.name = (
+        None,
+        projects if projects is not None and not projects.alone else None,
+        name,
+    )
     if port is not None:
         judging = create_app(engine, speakers=speakers, runs=runs, may_train=False, only_judging=True)
         listener = projects.listener if projects is not None else Listener(port)
@@ -117,16 +121,27 @@ def create_app(
         if error.status_code == 401 and only_judging:
             return show(request, "join_used.html", None, 401, signed_in=None)
         if error.status_code == 401:
-            return api.no_token() if request.url.path.startswith(API) else go(f"/sign-in?{urlencode({'to': here(request)})}")
-        return explain(request, error.status_code, NO_PAGE if error.detail in ("Not Found", "Method Not Allowed") else error.detail)
+            return (
+                api.no_token()
+                if request.url.path.startswith(API)
+                else go(f"/sign-in?{urlencode({'to': here(request)})}")
+            )
+        return explain(
+            request, error.status_code, NO_PAGE if error.detail in ("Not Found", "Method Not Allowed") else error.detail
+        )
 
     @app.exception_handler(Exception)
     def failed(request: Request, error: Exception) -> Response:
         if getattr(error, "errno", None) == errno.ENOSPC or "disk is full" in str(error):
-            answer = explain(request, 507, "The server's disk is full, so this was not saved.", "Tell whoever runs the project.")
+            answer = explain(
+                request, 507, "The server's disk is full, so this was not saved.", "Tell whoever runs the project."
+            )
         else:
             answer = explain(
-                request, 500, "Something broke in the app, so this may not be saved.", "Try again, or tell whoever runs the project."
+                request,
+                500,
+                "Something broke in the app, so this may not be saved.",
+                "Try again, or tell whoever runs the project.",
             )
         answer.headers.update(HEADERS)  # it does not pass the guard
         return answer

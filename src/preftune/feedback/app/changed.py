@@ -18,7 +18,9 @@ def changed(text: str, before: str | None) -> Markup:
     if before in (None, "", text):
         return markdown(text)
     old = set(map(_words, markdown(before).splitlines()))
-    return Markup("\n".join(line if _words(line) in old else _LINE.sub(_mark, line) for line in markdown(text).splitlines()))
+    return Markup(
+        "\n".join(line if _words(line) in old else _LINE.sub(_mark, line) for line in markdown(text).splitlines())
+    )
 
 
 def _mark(line: re.Match[str]) -> str:

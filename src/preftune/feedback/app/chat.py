@@ -39,7 +39,12 @@ def write(request: Request, person: Judge, after: Annotated[int | None, Query(ge
     _speakers(request)
     engine = engine_of(request)
     return show(
-        request, "chat.html", person, turns=conversation(engine, person.id, after) if after else [], after=after or "", longest=LONGEST
+        request,
+        "chat.html",
+        person,
+        turns=conversation(engine, person.id, after) if after else [],
+        after=after or "",
+        longest=LONGEST,
     )
 
 

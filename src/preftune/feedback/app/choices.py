@@ -97,18 +97,24 @@ def chosen_model(runs: Path, form: Mapping[str, str], number: int) -> str:
 def named_model(word: str, variable: str = "") -> str:
     """A folder, a Hub id or an address, as somebody wrote it, checked as far as that goes without loading it."""
     if not word:
-        raise UserError("no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub.")
+        raise UserError(
+            "no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub."
+        )
     if "://" in word:
         if variable and not _VARIABLE.fullmatch(variable):
             fix = "Put the key into an environment variable before you start Preftune, and write the name of the variable here."
             raise UserError("this is not the name of an environment variable", fix=fix)
         if variable and variable not in os.environ:
             raise UserError(
-                "Preftune was started without this environment variable", where=variable, fix="Set it, and start Preftune again."
+                "Preftune was started without this environment variable",
+                where=variable,
+                fix="Set it, and start Preftune again.",
             )
         full = f"{word.partition(',')[0]},{variable}" if variable else word
         address(full, "the address")
         return full
     if not Path(word).expanduser().exists() and not re.fullmatch(r"[\w.-]+/[\w.-]+", word, re.ASCII):
-        raise UserError("there is no such model", where=word, fix="Write a folder, or owner/name of the Hugging Face Hub.")
+        raise UserError(
+            "there is no such model", where=word, fix="Write a folder, or owner/name of the Hugging Face Hub."
+        )
     return word

@@ -200,30 +200,75 @@ def compare(
     state = request.app.state
     if not run:
         runs = choices.trained(state.runs)
-        return go(f"/compare?run={quote(next(iter(runs)))}") if len(runs) == 1 else show(request, "choose_run.html", person, runs=runs)
+        return (
+            go(f"/compare?run={quote(next(iter(runs)))}")
+            if len(runs) == 1
+            else show(request, "choose_run.html", person, runs=runs)
+        )
     source, config, _, job, found = opened = _open(state.runs, run)
     compared = _compared(state.engine, run, opened)
-    common = {"run": run, "title": choices.title(state.runs, run), "addresses": state.addresses, "may_start": state.training}
+    common = {
+        "run": run,
+        "title": choices.title(state.runs, run),
+        "addresses": state.addresses,
+        "may_start": state.training,
+    }
     if again or job is None or job.state != "finished" or found is None or compared is None:
         judges, needed = _reward_models(request, source, config), _needed(compared)
         kept_aside = _count_held_out_prompts(state.runs, run)
         return show(
-            request, "compare_start.html", person, job=job, found=found, counts=QUESTIONS, judges=judges, again=again, needed=needed,
-            all_asked=_all_asked(found), kept_aside=kept_aside, detectable_percent=detectable_percent, **common,
-        )  # fmt: skip
+            request,
+            "compare_start.html",
+            person,
+            job=job,
+            found=found,
+            counts=QUESTIONS,
+            judges=judges,
+            again=again,
+            needed=needed,
+            all_asked=_all_asked(found),
+            kept_aside=kept_aside,
+            detectable_percent=detectable_percent,
+            **common,
+        )
     voted, opinions = compared.voted, compared.opinions
     words = q.casefold().split()
-    wanted = [one for one in compared.those(only) if all(word in "\n".join((one.question, *texts_of(one))).casefold() for word in words)]
+    wanted = [
+        one
+        for one in compared.those(only)
+        if all(word in "\n".join((one.question, *texts_of(one))).casefold() for word in words)
+    ]
     of_page, in_words = wanted[(page - 1) * SHOWN : page * SHOWN], comments(state.engine)
     words_on = lambda one: [*dict.fromkeys(in_words.get(key_of(one.prompt), ()))]
-    rows = [AnswerRow(one, *marked(*texts_of(one)), compared.said(one), words_on(one), compared.invented(one)) for one in of_page]
+    rows = [
+        AnswerRow(one, *marked(*texts_of(one)), compared.said(one), words_on(one), compared.invented(one))
+        for one in of_page
+    ]
     return show(
-        request, "compare.html", person, found=found, voted=voted, opinions=opinions, verdict=compared.verdict, sentence=compared.sentence,
-        rows=rows, matching=len(wanted), page=page, last=-(-len(wanted) // SHOWN) or 1, q=q, only=only,
-        filters=FILTERS, new=compared.new, warnings=warnings(found), warning=compared.warning, learned=_learned(found.facts.get("leaning")),
-        same=sum(_is_same(one) for one in found.asked), cost=_cost(source, found, person.language), about_facts=compared.about_facts,
+        request,
+        "compare.html",
+        person,
+        found=found,
+        voted=voted,
+        opinions=opinions,
+        verdict=compared.verdict,
+        sentence=compared.sentence,
+        rows=rows,
+        matching=len(wanted),
+        page=page,
+        last=-(-len(wanted) // SHOWN) or 1,
+        q=q,
+        only=only,
+        filters=FILTERS,
+        new=compared.new,
+        warnings=warnings(found),
+        warning=compared.warning,
+        learned=_learned(found.facts.get("leaning")),
+        same=sum(_is_same(one) for one in found.asked),
+        cost=_cost(source, found, person.language),
+        about_facts=compared.about_facts,
         **common,
-    )  # fmt: skip
+    )
 
 
 def comparison(engine: Engine, runs: Path, run: str) -> Comparison | None:
@@ -257,10 +302,19 @@ async def start(request: Request, person: Starter) -> Response:
         raise UserError("the models are answering already")
     questions = await save_questions(folder, form)
     if questions is None and _all_asked(found):
-        raise UserError("there is no question yet", fix="Write one on each line, or give a table with a column of questions.")
+        raise UserError(
+            "there is no question yet", fix="Write one on each line, or give a table with a column of questions."
+        )
     judges = await run_in_threadpool(_reward_models, request, source, config)
     judge, count = given.get("judge", ""), given.get("count", "")
-    command = ["compare", str(source), "--output", str(folder), "--limit", count if count in map(str, QUESTIONS) else str(QUESTIONS[1])]
+    command = [
+        "compare",
+        str(source),
+        "--output",
+        str(folder),
+        "--limit",
+        count if count in map(str, QUESTIONS) else str(QUESTIONS[1]),
+    ]
     command += ["--prompts", str(questions or HELD_OUT)]
     command += ["--judge", str(judges[judge] / FINAL)] if judge in judges else []
     facts = await run_in_threadpool(facts_of, request)
@@ -283,7 +337,9 @@ def stop(request: Request, person: Admin, run: FormText) -> Response:
 
 
 @router.post("/people")
-def let_people_decide(request: Request, person: Admin, run: FormText, overlap: Annotated[int, Form(ge=1, le=20)] = 1) -> Response:
+def let_people_decide(
+    request: Request, person: Admin, run: FormText, overlap: Annotated[int, Form(ge=1, le=20)] = 1
+) -> Response:
     """Make the answers that differ a blind task of this project."""
     found = _open(request.app.state.runs, run).found
     if found is None or not found.finished:
@@ -293,7 +349,14 @@ def let_people_decide(request: Request, person: Admin, run: FormText, overlap: A
         raise UserError("both models give the same answers, so there is nothing to judge")
     random.shuffle(items)
     is_new = all(task.name != task_name(run) for task in all_tasks(engine_of(request)))
-    extend(engine_of(request), task_name(run), "pair", items, overlap=overlap, options={"comments": True} if is_new else None)
+    extend(
+        engine_of(request),
+        task_name(run),
+        "pair",
+        items,
+        overlap=overlap,
+        options={"comments": True} if is_new else None,
+    )
     return go(f"/compare?run={run}")
 
 
@@ -338,7 +401,9 @@ def _count_held_out_prompts(runs: Path, run: str) -> int:
 
 def _all_asked(found: SideBySide | None) -> bool:
     """Whether the models have answered every question that was kept aside."""
-    return found is not None and found.finished and bool(found.facts.get("held_out")) and len(found.asked) not in QUESTIONS
+    return (
+        found is not None and found.finished and bool(found.facts.get("held_out")) and len(found.asked) not in QUESTIONS
+    )
 
 
 def _needed(compared: Comparison | None) -> int:
@@ -355,7 +420,13 @@ def _items(found: SideBySide) -> list[Item]:
             given = [answer for answer in one.answers if answer is not None]
             cut = [number for number, answer in enumerate(given) if answer.cut]
             texts = [answer.text or NO_ANSWER for answer in given]
-            items.append(Item(one.prompt, list(zip(texts, found.models, strict=True)), {"record": one.id, **({"cut": cut} if cut else {})}))
+            items.append(
+                Item(
+                    one.prompt,
+                    list(zip(texts, found.models, strict=True)),
+                    {"record": one.id, **({"cut": cut} if cut else {})},
+                )
+            )
     return items
 
 
@@ -373,7 +444,11 @@ def _reward_models(request: Request, source: Path, config: Mapping[str, Any]) ->
     """Reward models that learned from this project's judgements. One that trained the run is left out: the run learned its mistakes."""
     runs, project, used = request.app.state.runs, project_id(engine_of(request)), set(sources(config))
     found = choices.trained(runs, "scores").values()
-    return {one.name: one.folder for one in found if one.folder.resolve() not in used and one.run and project in one.run.judgements}
+    return {
+        one.name: one.folder
+        for one in found
+        if one.folder.resolve() not in used and one.run and project in one.run.judgements
+    }
 
 
 def _model_said(folder: Path) -> dict[str, float]:
@@ -383,7 +458,9 @@ def _model_said(folder: Path) -> dict[str, float]:
         return {}
     content = json.loads(file.read_bytes())
     (outcomes,) = content["outcomes"].values()
-    return {record: 1 - outcome for record, outcome in zip(content["records"], outcomes, strict=True) if outcome is not None}
+    return {
+        record: 1 - outcome for record, outcome in zip(content["records"], outcomes, strict=True) if outcome is not None
+    }
 
 
 def _opinions(found: SideBySide, voted: Votes | None, told: Mapping[str, float], job: BackgroundJob) -> list[Opinion]:
@@ -418,7 +495,9 @@ def _learned(leaning: Mapping[str, Any] | None) -> str:
 def _knows_people(job: BackgroundJob) -> bool:
     """Whether the reward model is shown to choose what people prefer, on judgements that it did not learn from."""
     file = job.folder.parent / str(job.details.get("judge")) / METRICS_FILE
-    rows = [row for row in read_metrics(file) if row["kind"] == "eval" and "accuracy_low" in row] if file.exists() else []
+    rows = (
+        [row for row in read_metrics(file) if row["kind"] == "eval" and "accuracy_low" in row] if file.exists() else []
+    )
     return bool(rows) and float(rows[-1]["accuracy_low"] or 0) > 0.5
 
 
@@ -441,7 +520,10 @@ def warnings(found: SideBySide) -> list[tuple[str, float, float]]:
         ("Cut answers", lambda one: one.cut),
         ("Empty answers", lambda one: not one.answer),
     )
-    rows = [(name, mean([float(figure(one)) for one in both[0]]), mean([float(figure(one)) for one in both[1]])) for name, figure in of]
+    rows = [
+        (name, mean([float(figure(one)) for one in both[0]]), mean([float(figure(one)) for one in both[1]]))
+        for name, figure in of
+    ]
     if both[1]:
         old, new = (opening([one.text for one in each])[1] / max(1, len(each)) for each in both)
         rows.append(("Answers with the same first word", old, new))

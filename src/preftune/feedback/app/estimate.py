@@ -103,11 +103,16 @@ class Estimates:
         command = [sys.executable, "-P", "-m", "preftune", *words]
         with answer.open("wb") as file:
             environment = {**os.environ, TOLD: str(errors)}
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, start_new_session=True)
+            return subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, start_new_session=True
+            )
 
 
 def _read(answer: Path) -> RunEstimate:
-    found = next((json.loads(line) for line in answer.read_text(errors="replace").splitlines() if line.startswith('{"machine"')), None)
+    found = next(
+        (json.loads(line) for line in answer.read_text(errors="replace").splitlines() if line.startswith('{"machine"')),
+        None,
+    )
     if found is None:
         errors = told(answer.with_suffix(".told"), "error")
         return RunEstimate(problem=from_json(errors[-1]["error"]) if errors else "There is no estimate.")

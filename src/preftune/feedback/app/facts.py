@@ -44,11 +44,21 @@ def _page(request: Request, person: Person, asked: str = "", errors: tuple[UserE
     project, facts = project_of(request), facts_of(request)
     written = [one for one in entries(request.app.state.runs) if one.job and "writes" in one.job.details]
     return show(
-        request, "facts.html", person, 400 if errors else 200, documents=known.documents(project), facts=facts, errors=errors,
-        asked=asked.strip(), found=facts.about(asked) if facts and asked.strip() else [], written=written,
+        request,
+        "facts.html",
+        person,
+        400 if errors else 200,
+        documents=known.documents(project),
+        facts=facts,
+        errors=errors,
+        asked=asked.strip(),
+        found=facts.about(asked) if facts and asked.strip() else [],
+        written=written,
         sentence=known.sentence_of(project),
-        longest=known.LONGEST, largest=LARGEST, largest_document=known.LARGEST,
-    )  # fmt: skip
+        longest=known.LONGEST,
+        largest=LARGEST,
+        largest_document=known.LARGEST,
+    )
 
 
 @router.post("")
@@ -56,7 +66,11 @@ async def send(request: Request, person: Admin) -> Response:
     """Store documents. One with a name that is there takes the place of the old one; so does one that is sent `instead`."""
     try:
         async with request.form(max_files=MOST_FILES, max_fields=10) as form:
-            files = [(one.filename, one.file) for one in form.getlist("files") if isinstance(one, UploadFile) and one.filename]
+            files = [
+                (one.filename, one.file)
+                for one in form.getlist("files")
+                if isinstance(one, UploadFile) and one.filename
+            ]
             instead = str(form.get("instead", ""))
             errors = await run_in_threadpool(_keep, project_of(request), files, instead)
     except ClientDisconnect:

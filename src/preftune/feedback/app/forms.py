@@ -25,7 +25,10 @@ async def save_questions(folder: Path, form: FormData) -> Path | None:
     if isinstance(table, UploadFile) and table.filename:
         name, content = "questions" + "".join(Path(table.filename).suffixes[-2:])[:20].lower(), await table.read()
     elif pasted.strip():  # cells that are copied from a spreadsheet have tabs between them
-        name, content = "questions.tsv" if "\t" in pasted else "questions.txt", pasted.strip().replace("\r\n", "\n").encode()
+        name, content = (
+            "questions.tsv" if "\t" in pasted else "questions.txt",
+            pasted.strip().replace("\r\n", "\n").encode(),
+        )
     else:
         return None
     folder.mkdir(parents=True, exist_ok=True)
@@ -33,7 +36,10 @@ async def save_questions(folder: Path, form: FormData) -> Path | None:
     file.write_bytes(content)
     try:
         if not (await run_in_threadpool(formats.read_prompts, str(file))).examples:
-            raise UserError("there is no question in this file", fix="Write one on each line, or give a table with a column of questions.")
+            raise UserError(
+                "there is no question in this file",
+                fix="Write one on each line, or give a table with a column of questions.",
+            )
     except UserError:
         file.unlink()
         raise

@@ -13,8 +13,34 @@ from html import escape, unescape
 from typing import Any
 
 _CHILDREN = {"mfrac": 2, "msub": 2, "msup": 2, "msubsup": 3, "munder": 2, "mover": 2, "munderover": 3, "mroot": 2}
-_TAGS = {*_CHILDREN, "mrow", "mi", "mn", "mo", "mtext", "mspace", "msqrt", "mtable", "mtr", "mtd", "mstyle", "menclose", "mpadded"}
-_ATTRIBUTES = {"stretchy", "fence", "form", "columnalign", "displaystyle", "scriptlevel", "minsize", "maxsize", "mathvariant", "accent"}
+_TAGS = {
+    *_CHILDREN,
+    "mrow",
+    "mi",
+    "mn",
+    "mo",
+    "mtext",
+    "mspace",
+    "msqrt",
+    "mtable",
+    "mtr",
+    "mtd",
+    "mstyle",
+    "menclose",
+    "mpadded",
+}
+_ATTRIBUTES = {
+    "stretchy",
+    "fence",
+    "form",
+    "columnalign",
+    "displaystyle",
+    "scriptlevel",
+    "minsize",
+    "maxsize",
+    "mathvariant",
+    "accent",
+}
 _DELIMITERS = re.compile(r"\\\((.*)\\\)|\\\[(.*)\\\]|\$\$(.*)\$\$|\$(.*)\$|(\\begin.*)", re.DOTALL)
 _ALIGNED = re.compile(r"\\(begin|end)\{(?:aligned|align|split|gathered|gather|equation)\*?\}")
 _NO_LETTERS = re.compile(r"\\(?:begin|end)\{\w+\*?\}(?:\{[lcr|\s]+\})?|\\\\\[[^]]*\]|\\[A-Za-z]+")
@@ -40,7 +66,9 @@ def drawn(text: str) -> str | None:
     plain = re.sub(r"\\\\\s*\[[^]]*\]", r"\\\\", _ALIGNED.sub(r"\\\1{align*}", formula))
     try:
         content = "".join(map(_written, convert_to_element(plain)))
-    except Exception:  # whatever a model wrote: it has an error of its own for each mistake, and others for mistakes that it misses
+    except (
+        Exception
+    ):  # whatever a model wrote: it has an error of its own for each mistake, and others for mistakes that it misses
         return None
     missing = _letters(_NO_LETTERS.sub(" ", formula)) - _letters(unescape(re.sub("<[^>]*>", "", content)))
     if missing:
@@ -52,7 +80,9 @@ def drawn(text: str) -> str | None:
 def _written(element: Any) -> str:
     """An element with what is known to be harmless. Raises ValueError for everything else, and for what LaTeX would refuse."""
     text, tag = unescape(element.text or ""), element.tag
-    known = tag in _TAGS and len(element) == _CHILDREN.get(tag, len(element)) and element.get("notation", "box") == "box"
+    known = (
+        tag in _TAGS and len(element) == _CHILDREN.get(tag, len(element)) and element.get("notation", "box") == "box"
+    )
     if not known or text.startswith("\\") or text == "&" or "linebreak" in element.attrib:
         raise ValueError(tag)
     attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.attrib.items() if name in _ATTRIBUTES)

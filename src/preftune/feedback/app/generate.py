@@ -58,7 +58,9 @@ async def start(request: Request, person: Starter) -> Response:
         if questions is None and (upload := _with_one_answer(request, given.get("upload", ""))):
             questions = Path(shutil.copy(upload.with_one_answer, folder / "questions.jsonl"))
         if questions is None:
-            raise UserError("there is no question yet", fix="Write one on each line, or give a table with a column of questions.")
+            raise UserError(
+                "there is no question yet", fix="Write one on each line, or give a table with a column of questions."
+            )
         command = _command(request, given, questions, folder)
     except UserError as error:
         shutil.rmtree(folder)
@@ -85,9 +87,13 @@ def go_on(request: Request, person: Starter, job: FormText) -> Response:
 
 def _command(request: Request, form: dict[str, str], questions: Path, folder: Path) -> list[str]:
     """The command that does it, as somebody would type it. Raises UserError where the form is not right."""
-    models = list(dict.fromkeys(filter(None, (choices.chosen_model(request.app.state.runs, form, number) for number in (1, 2)))))
+    models = list(
+        dict.fromkeys(filter(None, (choices.chosen_model(request.app.state.runs, form, number) for number in (1, 2))))
+    )
     if not models:
-        raise UserError("no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub.")
+        raise UserError(
+            "no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub."
+        )
     number: dict[str, int] = {}
     for name, (default, least, most) in NUMBERS.items():
         text = form.get(name, "").strip() or str(default)
@@ -99,7 +105,9 @@ def _command(request: Request, form: dict[str, str], questions: Path, folder: Pa
         raise UserError("this number cannot be used", where="temperature", fix="Correct it, or leave it empty.")
     name = form.get("name", "").strip()[:80] or folder.name
     if any(task.name == name and task.kind != "pair" for task in task_progress(engine_of(request))):
-        raise UserError("there is a task of this name already in which people do something else", fix="Choose another name.")
+        raise UserError(
+            "there is a task of this name already in which people do something else", fix="Choose another name."
+        )
     words = ["feedback", "generate", str(questions), *(word for model in models for word in ("--model", model))]
     words += ["--name", name, "--overlap", str(number["overlap"]), "--temperature", temperature]
     words += ["--max-new-tokens", str(number["max_new_tokens"]), *(["-n", str(number["n"])] if number["n"] else [])]
@@ -116,9 +124,18 @@ def _form(request: Request, person: Person, given: dict[str, str], mistake: User
     alone = len(upload.with_one_answer.read_bytes().splitlines()) if upload else 0
     given = defaultdict(str, given)  # a field that nobody filled in is empty
     return show(
-        request, "generate.html", person, status, models=choices.offered(runs), given=given, mistake=mistake, may_start=may_start,
-        written=written, alone=alone, reads=facts_of(request) is not None,
-    )  # fmt: skip
+        request,
+        "generate.html",
+        person,
+        status,
+        models=choices.offered(runs),
+        given=given,
+        mistake=mistake,
+        may_start=may_start,
+        written=written,
+        alone=alone,
+        reads=facts_of(request) is not None,
+    )
 
 
 def _with_one_answer(request: Request, token: str) -> Upload | None:
@@ -127,7 +144,9 @@ def _with_one_answer(request: Request, token: str) -> Upload | None:
         return None
     upload = open_upload(engine_of(request), token)
     if upload is None or not upload.with_one_answer.is_file():
-        raise HTTPException(404, "These files were used already, or have waited for more than a day. Upload them again.")
+        raise HTTPException(
+            404, "These files were used already, or have waited for more than a day. Upload them again."
+        )
     return upload
 
 
@@ -135,7 +154,12 @@ def _progress(request: Request, person: Person, name: str) -> Response:
     folder = _folder(request, name)
     job, found = background.job(folder), side_by_side.read(folder)
     task = next((one for one in task_progress(engine_of(request)) if one.name == job.details.get("generates")), None)
-    values: dict[str, Any] = {"job": job, "name": name, "found": found, "task": task if job.state == "finished" else None}
+    values: dict[str, Any] = {
+        "job": job,
+        "name": name,
+        "found": found,
+        "task": task if job.state == "finished" else None,
+    }
     return show(request, "generating.html", person, **values)
 
 

@@ -32,22 +32,36 @@ def listed(
 ) -> Response:
     """The items that fit, a page of them."""
     engine = engine_of(request)
-    number = lambda text: int(text) if text.isdigit() and text.isascii() and len(text) < 10 else None  # a form sends empty fields too
+    number = lambda text: (
+        int(text) if text.isdigit() and text.isascii() and len(text) < 10 else None
+    )  # a form sends empty fields too
     results = newest_results(request)[0] if state == "disputed" else None
     disputes = results.report.disputes if results else None
     only = stored_items.won(engine, better, worse) if better and worse else None
-    count, found = stored_items.find(engine, search, number(task), state, number(by), disputes.items if disputes else (), page, only)
+    count, found = stored_items.find(
+        engine, search, number(task), state, number(by), disputes.items if disputes else (), page, only
+    )
     chosen = {"search": search, "task": task, "state": state, "by": by, "better": better, "worse": worse}
-    link = lambda other: "/items?" + urlencode({name: value for name, value in chosen.items() if value} | {"page": other})
+    link = lambda other: (
+        "/items?" + urlencode({name: value for name, value in chosen.items() if value} | {"page": other})
+    )
     options = {
         "task": [(one.id, one.name) for one in task_progress(engine)],
         "state": [(name, name) for name in get_args(State)],
         "by": stored_items.judges(engine),
     }
     return show(
-        request, "items.html", person, items=found, count=count, page=page, last=-(-count // stored_items.PAGE), link=link, chosen=chosen,
+        request,
+        "items.html",
+        person,
+        items=found,
+        count=count,
+        page=page,
+        last=-(-count // stored_items.PAGE),
+        link=link,
+        chosen=chosen,
         options=options,
-    )  # fmt: skip
+    )
 
 
 @router.get("/{item}")

@@ -36,7 +36,13 @@ async def _fields(request: Request) -> dict[str, str]:
 
 
 def _item(
-    request: Request, person: Person, item: work.Work | None, saved: bool, *, waiting: int | None = None, goes_on: bool = False
+    request: Request,
+    person: Person,
+    item: work.Work | None,
+    saved: bool,
+    *,
+    waiting: int | None = None,
+    goes_on: bool = False,
 ) -> Response:
     """The page of an item. With `goes_on` its script loads the next one in advance. `waiting` is the number of disputes."""
     engine = engine_of(request)
@@ -110,13 +116,23 @@ def next_disputed(request: Request, person: Adjudicator, saved: bool = False) ->
 
 
 @router.get("/mine")
-def mine(request: Request, person: Judge, search: str = "", page: Annotated[int, Query(ge=1, lt=2**31)] = 1) -> Response:
+def mine(
+    request: Request, person: Judge, search: str = "", page: Annotated[int, Query(ge=1, lt=2**31)] = 1
+) -> Response:
     """What one has judged."""
     engine, search = engine_of(request), search.strip()[:200]
     judged, found = judged_items(engine, person.id, search, page)
     pages = max(1, -(-found // PAGE))
     return show(
-        request, "mine.html", person, judged=judged, found=found, search=search, page=page, last=pages, counts=judged_by(engine, person.id)
+        request,
+        "mine.html",
+        person,
+        judged=judged,
+        found=found,
+        search=search,
+        page=page,
+        last=pages,
+        counts=judged_by(engine, person.id),
     )
 
 
@@ -127,7 +143,9 @@ def again(request: Request, person: Judge, assignment: Id) -> Response:
 
 
 @router.post("/judge/{assignment}")
-def judge(request: Request, person: Judge, assignment: Id, form: Annotated[dict[str, str], Depends(_fields)]) -> Response:
+def judge(
+    request: Request, person: Judge, assignment: Id, form: Annotated[dict[str, str], Depends(_fields)]
+) -> Response:
     """Record a judgement.
 
     The page's script sends `shown`: the assignment that it had loaded in advance and shows already, or nothing. It is answered with the
@@ -139,7 +157,9 @@ def judge(request: Request, person: Judge, assignment: Id, form: Annotated[dict[
     engine, shown = engine_of(request), form.get("shown")
     if shown is not None and person.role != "adjudicator" and joined_by(engine, person.id) is None:
         ahead = int(shown) if re.fullmatch("[1-9][0-9]{0,8}", shown) else None
-        state, item = work.judge_and_go_on(engine, person.id, request.app.state.secret, assignment, form, key, taken, ahead)
+        state, item = work.judge_and_go_on(
+            engine, person.id, request.app.state.secret, assignment, form, key, taken, ahead
+        )
         if state not in (work.LIVE, work.VERDICT):
             return _item(request, person, item, saved=True, goes_on=True)
     else:

@@ -27,11 +27,44 @@ from preftune.judges.completion import end_of_thoughts
 from preftune.language import t
 
 _TAGS = {
-    "p", "br", "hr", "strong", "em", "s", "code", "pre", "blockquote", "ul", "ol", "li", "h1", "h2", "h3", "h4", "h5", "h6",
-    "table", "thead", "tbody", "tr", "th", "td", "a", "span", "img",
-}  # fmt: skip
-_ATTRIBUTES = {"a": {"href", "title", "class"}, "img": {"src", "alt"}, "li": {"value"}, "ul": {"class"}, "span": {"class"}}
-_ENVIRONMENTS = r"(?:align|aligned|array|cases|equation|gather|gathered|matrix|[bpvBV]matrix|multline|smallmatrix|split)\*?"
+    "p",
+    "br",
+    "hr",
+    "strong",
+    "em",
+    "s",
+    "code",
+    "pre",
+    "blockquote",
+    "ul",
+    "ol",
+    "li",
+    "h1",
+    "h2",
+    "h3",
+    "h4",
+    "h5",
+    "h6",
+    "table",
+    "thead",
+    "tbody",
+    "tr",
+    "th",
+    "td",
+    "a",
+    "span",
+    "img",
+}
+_ATTRIBUTES = {
+    "a": {"href", "title", "class"},
+    "img": {"src", "alt"},
+    "li": {"value"},
+    "ul": {"class"},
+    "span": {"class"},
+}
+_ENVIRONMENTS = (
+    r"(?:align|aligned|array|cases|equation|gather|gathered|matrix|[bpvBV]matrix|multline|smallmatrix|split)\*?"
+)
 _AS_WRITTEN = re.compile(
     rf"""
       \\\( (?:[^\\`]|\\[^()`])*+ \\\)                                            # \( ... \)
@@ -69,7 +102,9 @@ def markdown(text: str) -> Markup:
 
     rendered = _markdown.render(_AS_WRITTEN.sub(keep, text))
     clean = nh3.clean(rendered, tags=_TAGS, attributes=_ATTRIBUTES, url_schemes={"http", "https"})
-    in_address = re.sub(f"{quote(sign)}(\\d+){quote(sign)}", lambda match: quote(kept[int(match[1])], safe="/$*"), clean)
+    in_address = re.sub(
+        f"{quote(sign)}(\\d+){quote(sign)}", lambda match: quote(kept[int(match[1])], safe="/$*"), clean
+    )
     mark = re.compile(f"{sign}(\\d+){sign}")
     parts = _CODE_OR_TAG.split(in_address)
     parts[::2] = [mark.sub(lambda match: _formula(kept[int(match[1])]), part) for part in parts[::2]]

@@ -67,7 +67,9 @@ class Listener:
             if addresses != self._addresses or self._running is None:
                 self._end()
                 sockets = [self._socket(address) for address in addresses]
-                config = uvicorn.Config(self, lifespan="off", log_level="warning", server_header=False, timeout_graceful_shutdown=2)
+                config = uvicorn.Config(
+                    self, lifespan="off", log_level="warning", server_header=False, timeout_graceful_shutdown=2
+                )
                 server = uvicorn.Server(config)
                 thread = threading.Thread(target=server.run, kwargs={"sockets": sockets}, daemon=True)
                 thread.start()
@@ -84,7 +86,9 @@ class Listener:
             return socket.create_server((address, self._port))
         except OSError:
             fix = "End that program, or start the app with another --port."
-            raise UserError("another program uses the app's port in the network", where=f"{address}:{self._port}", fix=fix) from None
+            raise UserError(
+                "another program uses the app's port in the network", where=f"{address}:{self._port}", fix=fix
+            ) from None
 
     def _end(self) -> None:
         if self._running is not None:

@@ -34,19 +34,28 @@ def show_people(request: Request, person: Reader) -> HTMLResponse:
 
 @router.post("/admin/people")
 def invite(
-    request: Request, person: Admin, name: FormText = "", role: FormText = "annotator", days: Days = people.INVITED_DAYS, task: Tasks = None
+    request: Request,
+    person: Admin,
+    name: FormText = "",
+    role: FormText = "annotator",
+    days: Days = people.INVITED_DAYS,
+    task: Tasks = None,
 ) -> HTMLResponse:
     """Invite people, whose names stand on lines or between commas, and show their links once."""
     names = list(dict.fromkeys(names_in(name)))
     try:
-        invitations = people.invite_all(engine_of(request), names, _role(role), person.id, of_tasks=task or (), days=days)
+        invitations = people.invite_all(
+            engine_of(request), names, _role(role), person.id, of_tasks=task or (), days=days
+        )
     except UserError as error:  # what was typed stays in the form
         return _people(request, person, 400, error=error, typed=name, role=role)
     return _people(request, person, invitations=invitations, days=days)
 
 
 @router.post("/admin/people/network")
-def let_in(request: Request, person: Admin, on: FormText, token: Annotated[list[str] | None, Form()] = None) -> HTMLResponse:
+def let_in(
+    request: Request, person: Admin, on: FormText, token: Annotated[list[str] | None, Form()] = None
+) -> HTMLResponse:
     """Let people in the network judge, or no longer. `token` are those of the links that the page shows: it shows them again."""
     engine, network = engine_of(request), request.app.state.network
     if network is None:
@@ -57,9 +66,13 @@ def let_in(request: Request, person: Admin, on: FormText, token: Annotated[list[
         again += [people.Invitation(link.name, one) if link is not None else people.invitation(engine, one)]
     try:
         network.switch(on == "yes")
-        note(request, person, "let people in the network judge" if on == "yes" else "let nobody in the network judge", {})
+        note(
+            request, person, "let people in the network judge" if on == "yes" else "let nobody in the network judge", {}
+        )
     except UserError as error:
-        return _people(request, person, 400, invitations=[one for one in again if one], network=NetworkState(False, (), error))
+        return _people(
+            request, person, 400, invitations=[one for one in again if one], network=NetworkState(False, (), error)
+        )
     return _people(request, person, invitations=[one for one in again if one])
 
 
@@ -109,7 +122,9 @@ def withdraw(request: Request, person: Admin, other: Id, action: str) -> Respons
 def show_log(request: Request, person: Admin, before: Id | None = None) -> HTMLResponse:
     """What was done, the newest first."""
     events = newest_events(engine_of(request), before, EVENTS_A_PAGE)
-    return show(request, "log.html", person, events=events, older=events[-1].id if len(events) == EVENTS_A_PAGE else None)
+    return show(
+        request, "log.html", person, events=events, older=events[-1].id if len(events) == EVENTS_A_PAGE else None
+    )
 
 
 class NetworkState(NamedTuple):
@@ -153,7 +168,9 @@ def outside(request: Request, path: str, network: NetworkState | None) -> tuple[
 def shown(request: Request, invitation: Invitation, network: NetworkState | None) -> ShownLink:
     """The link of an invitation. Who does more than judge can open it at this computer only."""
     judges = invitation.role in people.JUDGES
-    address, opens = outside(request, f"/join/{invitation.token}", network if judges or network is None else NetworkState(False))
+    address, opens = outside(
+        request, f"/join/{invitation.token}", network if judges or network is None else NetworkState(False)
+    )
     return ShownLink(invitation.name, address, invitation.token, judges, code_of(address) if opens else None)
 
 
@@ -177,9 +194,14 @@ def _people(
     page: dict[str, Any] = {
         "members": [one for one in found if one.link is None],
         "from_links": sum(one.link is not None for one in found),
-        "only": {one: [tasks[task] for task in mine if task in tasks] for one, mine in person_tasks.tasks_by_person(engine).items()},
+        "only": {
+            one: [tasks[task] for task in mine if task in tasks]
+            for one, mine in person_tasks.tasks_by_person(engine).items()
+        },
         "tasks": tasks,
-        "affected": affected_runs(request.app.state.runs, project_id(engine), people.judgements_by(engine, *off)) if off else [],
+        "affected": affected_runs(request.app.state.runs, project_id(engine), people.judgements_by(engine, *off))
+        if off
+        else [],
         "network": network_state(request),
         "stopped": person_tasks.stopped(engine),
         "days": people.INVITED_DAYS,
@@ -212,7 +234,12 @@ def revoke(request: Request, person: Admin, token: Id) -> Response:
 
 
 def _tokens(request: Request, person: Person, **new: Any) -> HTMLResponse:
-    page = {"tokens": people.all_tokens(engine_of(request)), "address": str(request.base_url).rstrip("/"), "name": "", "token": ""}
+    page = {
+        "tokens": people.all_tokens(engine_of(request)),
+        "address": str(request.base_url).rstrip("/"),
+        "name": "",
+        "token": "",
+    }
     return show(request, "tokens.html", person, **page | new)
 
 
@@ -237,7 +264,9 @@ def make_link(
     typed = {"name": name, "places": places, "wanted": wanted, "code": code}
     try:
         numbers = {"places": _whole(places), "wanted": _whole(wanted) if wanted.strip() else None}
-        token = links.open_link(engine_of(request), name, person.id, of_tasks=task or (), code=code, days=days, **numbers)  # type: ignore[arg-type]
+        token = links.open_link(
+            engine_of(request), name, person.id, of_tasks=task or (), code=code, days=days, **numbers
+        )  # type: ignore[arg-type]
     except UserError as error:  # what was typed stays in the form
         return _links(request, person, 400, typed=typed, error=error)
     return _links(request, person, invitation=people.Invitation(name, token))
@@ -260,7 +289,9 @@ def completed(request: Request, person: Person, nothing_left: bool = False) -> H
 
 def _whole(text: str) -> int:
     if not (text.strip().isdigit() and text.isascii() and len(text) < 10):
-        raise UserError("a value is missing" if not text.strip() else "a number is too small or too large", where="link")
+        raise UserError(
+            "a value is missing" if not text.strip() else "a number is too small or too large", where="link"
+        )
     return int(text)
 
 
@@ -269,7 +300,12 @@ def _links(
 ) -> HTMLResponse:
     engine = engine_of(request)
     typed = {"name": "", "places": "50", "wanted": "30", "code": ""}
-    page = {"links": links.all_links(engine), "tasks": person_tasks.task_names(engine), "typed": typed, "days": INVITED_DAYS}
+    page = {
+        "links": links.all_links(engine),
+        "tasks": person_tasks.task_names(engine),
+        "typed": typed,
+        "days": INVITED_DAYS,
+    }
     page["network"] = network = network_state(request)
     page["link"] = invitation and shown(request, invitation, network)
     return show(request, "links.html", person, status, **page | {"error": None} | values)

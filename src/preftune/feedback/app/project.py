@@ -25,8 +25,13 @@ from preftune.training.figures import describe_second_half
 router = APIRouter(prefix="/project")
 
 WAY = {
-    "data": "/begin", "people": "/admin/people", "judge": "/judge", "results": "/admin", "train": "/train", "compare": "/compare",
-}  # fmt: skip
+    "data": "/begin",
+    "people": "/admin/people",
+    "judge": "/judge",
+    "results": "/admin",
+    "train": "/train",
+    "compare": "/compare",
+}
 """The steps of a project in their order, and the page of each."""
 
 
@@ -51,13 +56,28 @@ def project(request: Request, person: Reader) -> Response:
         measure_ahead(request)
     doubts = {"reported": len(stored_items.reported(engine)), "skipped": stored_items.find(engine, state="skipped")[0]}
     return show(
-        request, "project.html", person, tasks=tasks, joined=joined, invited=invited, state=state, steps=steps, left=left, pace=found,
-        done=_done(state, joined), todo=todo,
-        minutes=judging / 60, seconds=judging / (left or 1), most=max(count for _, count in found.days), written=written, doubts=doubts,
-        second_half=describe_second_half(state.held_out), projects=request.app.state.projects,
+        request,
+        "project.html",
+        person,
+        tasks=tasks,
+        joined=joined,
+        invited=invited,
+        state=state,
+        steps=steps,
+        left=left,
+        pace=found,
+        done=_done(state, joined),
+        todo=todo,
+        minutes=judging / 60,
+        seconds=judging / (left or 1),
+        most=max(count for _, count in found.days),
+        written=written,
+        doubts=doubts,
+        second_half=describe_second_half(state.held_out),
+        projects=request.app.state.projects,
         soonest=now + timedelta(days=end.soonest) if end else None,
         latest=now + timedelta(days=end.latest) if end and end.latest is not None and end.latest < 1000 else None,
-    )  # fmt: skip
+    )
 
 
 def _open_to(person: Person, state: ProjectState) -> list[Step]:
@@ -150,7 +170,9 @@ def state_of(app: Any, tasks: Sequence[TaskProgress], people: int) -> ProjectSta
     return ProjectState(
         tasks,
         people,
-        running=next((one for one in found if one.state == "running"), next((one for one in found if one.active), None)),
+        running=next(
+            (one for one in found if one.state == "running"), next((one for one in found if one.active), None)
+        ),
         broken=found[0] if found and found[0].job and found[0].state in ("failed", "crashed", "stopped") else None,
         model=last.model if last else None,
         drawn=drawn.model if drawn else None,

@@ -128,12 +128,18 @@ class Projects:
         with self._lock, explained("moving the project", self.folder(name)):
             folder, old = self.folder(name), self.app(name).state
             if active := next((one for one in entries(old.runs) if one.active), None):
-                raise UserError(t("{name} is still going on", name=active.title), fix="Stop it on the page Models first.")
+                raise UserError(
+                    t("{name} is still going on", name=active.title), fix="Stop it on the page Models first."
+                )
             if Path.cwd().is_relative_to(folder.absolute()):
-                raise UserError("Preftune was started in the folder of the project", fix="Start it in another folder first.")
+                raise UserError(
+                    "Preftune was started in the folder of the project", fix="Start it in another folder first."
+                )
             if strange := [file.name for file in folder.iterdir() if not file.name.startswith((".", *OWN))]:
                 fix = "Move them elsewhere first."
-                raise UserError(t("other files are in the folder of the project: {names}", names=", ".join(strange[:5])), fix=fix)
+                raise UserError(
+                    t("other files are in the folder of the project: {names}", names=", ".join(strange[:5])), fix=fix
+                )
             if old.network:
                 old.network.switch(False)
             aside = new_folder(self._folder / DELETED, str(date.today())) / folder.name
@@ -191,21 +197,36 @@ def look(request: Request, person: Admin, deleted: str = "") -> Response:
         except UserError as error:
             found.append(Listed(name, error=error))
             continue
-        if people.signed_in(engine, tokens) is None and (new := people.open_as(engine, here, person.id, begin=projects.local)):
+        if people.signed_in(engine, tokens) is None and (
+            new := people.open_as(engine, here, person.id, begin=projects.local)
+        ):
             tokens = people.with_session(engine, tokens, new)
         reader, tasks = people.signed_in(engine, tokens), task_progress(engine)
         if reader or projects.local:
             votes = sum(task.done for task in tasks), sum(task.needed for task in tasks)
             leads = reader is not None and reader.role == "admin"
-            found.append(Listed(projects.title(name), address(request, name), *votes, reader is not None, leads, engine is here))
+            found.append(
+                Listed(projects.title(name), address(request, name), *votes, reader is not None, leads, engine is here)
+            )
     state = request.app.state
     folder, models, jobs = projects.folder(state.name).absolute(), state.runs.absolute(), entries(state.runs)
     page = show(
-        request, "projects.html", person, projects=found, here_title=projects.title(state.name), longest=LONGEST,
-        tasks=task_progress(here), documents=len(known.documents(folder)), models=sum(one.model is not None for one in jobs),
-        active=next((one for one in jobs if one.active), None), runs=None if folder in models.parents else models,
-        folder=folder, aside=folder.parent / DELETED, deleted=deleted, is_first=not state.name,
-    )  # fmt: skip
+        request,
+        "projects.html",
+        person,
+        projects=found,
+        here_title=projects.title(state.name),
+        longest=LONGEST,
+        tasks=task_progress(here),
+        documents=len(known.documents(folder)),
+        models=sum(one.model is not None for one in jobs),
+        active=next((one for one in jobs if one.active), None),
+        runs=None if folder in models.parents else models,
+        folder=folder,
+        aside=folder.parent / DELETED,
+        deleted=deleted,
+        is_first=not state.name,
+    )
     if tokens != before:
         remember(request, page, tokens)
     return page
@@ -236,7 +257,9 @@ def delete(request: Request, person: Admin, title: FormText = "") -> Response:
     """Move this project aside, for who types its name."""
     projects, name = _projects(request), request.app.state.name
     if title.split() != (known_as := projects.title(name)).split():
-        raise UserError("this is not the name of the project, so nothing was deleted", fix=t("Write: {name}", name=known_as))
+        raise UserError(
+            "this is not the name of the project, so nothing was deleted", fix=t("Write: {name}", name=known_as)
+        )
     aside = projects.delete(name)
     old = open_database(str(aside))
     with old.begin() as connection:

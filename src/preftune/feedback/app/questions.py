@@ -45,7 +45,9 @@ def read(runs: Path, job: str) -> list[Written]:
     """The questions of a job. Without any, the model has not written them yet."""
     file = _folder(runs, job) / FILE
     rows = map(json.loads, file.read_text(encoding="utf-8").splitlines()) if file.is_file() else ()
-    return [Written(row["prompt"], row.get("reference_answer") or "", row.get("meta", {}).get("source", "")) for row in rows]
+    return [
+        Written(row["prompt"], row.get("reference_answer") or "", row.get("meta", {}).get("source", "")) for row in rows
+    ]
 
 
 def _write(file: Path, questions: list[Written]) -> None:
@@ -83,7 +85,12 @@ async def start(request: Request, person: Starter) -> Response:
         return await run_in_threadpool(_form, request, person, given, error)
     folder = await run_in_threadpool(choices.new_folder, request.app.state.runs, "questions")
     page = f"/facts/questions?job={folder.name}"
-    background.start(folder, "Questions to your documents", [[*words, "--output", str(folder / FILE)]], {"writes": FILE, "page": page})
+    background.start(
+        folder,
+        "Questions to your documents",
+        [[*words, "--output", str(folder / FILE)]],
+        {"writes": FILE, "page": page},
+    )
     note(request, person, "let a model write questions", {"run": folder.name})
     return go(page)
 
@@ -93,7 +100,9 @@ def _command(request: Request, given: Mapping[str, str]) -> list[str]:
     if facts is None:
         raise UserError("there are no documents yet", fix="Upload some first.")
     if not model:
-        raise UserError("no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub.")
+        raise UserError(
+            "no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub."
+        )
     count = given.get("n", "").strip() or str(USUAL)
     if not (count.isascii() and count.isdigit() and 1 <= int(count) <= MOST):
         raise UserError("this number cannot be used", where="n", fix="Correct it, or leave it empty.")
@@ -103,9 +112,18 @@ def _command(request: Request, given: Mapping[str, str]) -> list[str]:
 def _form(request: Request, person: Person, given: Mapping[str, str], mistake: UserError | None = None) -> Response:
     state, status = request.app.state, 400 if mistake else 200
     return show(
-        request, "questions_start.html", person, status, models=choices.offered(state.runs), given=defaultdict(str, given), mistake=mistake,
-        may_start=state.training, usual=USUAL, most=MOST, has_facts=facts_of(request) is not None,
-    )  # fmt: skip
+        request,
+        "questions_start.html",
+        person,
+        status,
+        models=choices.offered(state.runs),
+        given=defaultdict(str, given),
+        mistake=mistake,
+        may_start=state.training,
+        usual=USUAL,
+        most=MOST,
+        has_facts=facts_of(request) is not None,
+    )
 
 
 @router.post("/save")
@@ -113,9 +131,16 @@ async def save(request: Request, person: Admin) -> Response:
     """Keep the table as it was corrected. Rows that are not ticked and those without a question are removed."""
     form = texts_in(await request.form(max_files=0, max_fields=5 * (MOST + 100)))
     runs, job = request.app.state.runs, form.get("job", "")
-    numbers = [int(name[9:]) for name in form if re.fullmatch(r"question-\d{1,4}", name, re.ASCII) and form.get(f"use-{name[9:]}")]
+    numbers = [
+        int(name[9:])
+        for name in form
+        if re.fullmatch(r"question-\d{1,4}", name, re.ASCII) and form.get(f"use-{name[9:]}")
+    ]
     fields = ("question", "answer", "source")
-    rows = [Written(*(form.get(f"{field}-{number}", "").replace("\r\n", "\n").strip() for field in fields)) for number in numbers]
+    rows = [
+        Written(*(form.get(f"{field}-{number}", "").replace("\r\n", "\n").strip() for field in fields))
+        for number in numbers
+    ]
     await run_in_threadpool(_write, _folder(runs, job) / FILE, [row for row in rows if row.question])
     return go(f"/generate?written={job}" if form.get("then") == "answer" else f"/facts/questions?job={job}&saved=1")
 

@@ -32,15 +32,23 @@ from preftune.language import LANGUAGES, Message, language, plural, speaking, t
 
 HERE = Path(__file__).parent
 EARLIER = {
-    "added items": "added questions", "took items back": "took questions back", "brought items back": "brought questions back",
-    "deleted an item": "deleted a question", "took an item back": "took a question back",
+    "added items": "added questions",
+    "took items back": "took questions back",
+    "brought items back": "brought questions back",
+    "deleted an item": "deleted a question",
+    "took an item back": "took a question back",
     "gave an item out again": "gave a question out again",
-    "test item": "test question", "items": "questions", "the item was deleted": "the question was deleted",
-    "the annotator was withdrawn": "the person was withdrawn", "gold items check annotators only": "test questions only check people",
+    "test item": "test question",
+    "items": "questions",
+    "the item was deleted": "the question was deleted",
+    "the annotator was withdrawn": "the person was withdrawn",
+    "gold items check annotators only": "test questions only check people",
     "often differs from the researcher": "often wrong on test questions",
-    "the prompt is empty": "the question is empty", "a response is empty": "an answer is empty",
-    "imported judgements": "imported votes", "the item had enough judgements": "the question had enough votes",
-}  # fmt: skip
+    "the prompt is empty": "the question is empty",
+    "a response is empty": "an answer is empty",
+    "imported judgements": "imported votes",
+    "the item had enough judgements": "the question had enough votes",
+}
 """Words that projects store and that pages call otherwise."""
 
 ASKED = {COMPARED: "Which answer is better? ({model})", DRAWN: "Which picture is better? ({model})"}
@@ -91,7 +99,9 @@ _environment = Environment(
     undefined=StrictUndefined,
     trim_blocks=True,
     lstrip_blocks=True,
-    finalize=lambda value: t(value) if isinstance(value, Message) else value,  # it may have been made in another language
+    finalize=lambda value: (
+        t(value) if isinstance(value, Message) else value
+    ),  # it may have been made in another language
 )
 _environment.globals |= {"static": static, "letters": "ABCDEFGHI", "plural": plural}
 _environment.globals["t"] = lambda text, /, *values, **fields: t(EARLIER.get(text) or text, *values, **fields)
@@ -107,7 +117,9 @@ _environment.filters |= {
     "sentences": sentences,
     "titled": titled,
 }
-_environment.filters["exact"] = lambda text: Markup(str(escape(text)).replace("\r", "&#13;"))  # browsers read a plain one as a new line
+_environment.filters["exact"] = lambda text: Markup(
+    str(escape(text)).replace("\r", "&#13;")
+)  # browsers read a plain one as a new line
 _environment.filters["day"] = lambda seconds: time.strftime("%Y-%m-%d", time.localtime(seconds))
 _environment.filters["minute"] = lambda seconds: time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds))
 
@@ -118,7 +130,9 @@ def is_busy() -> bool:
 
 
 _environment.globals["is_busy"] = is_busy
-_environment.globals["term"] = lambda words, field: Markup('<abbr title="{}">{}</abbr>').format(field, words)  # the word of the field
+_environment.globals["term"] = lambda words, field: Markup('<abbr title="{}">{}</abbr>').format(
+    field, words
+)  # the word of the field
 
 
 def page(template: str, language: str, /, **values: Any) -> str:

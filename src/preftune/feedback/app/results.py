@@ -42,7 +42,9 @@ EXAMPLES = 5
 LONGEST = 700
 """Characters of an answer on the page."""
 DAYS = (1, 7, 30)
-POLICY = HEADERS["Content-Security-Policy"].replace("img-src 'self'", "img-src 'self' blob:")  # the script draws the chart as a picture
+POLICY = HEADERS["Content-Security-Policy"].replace(
+    "img-src 'self'", "img-src 'self' blob:"
+)  # the script draws the chart as a picture
 
 TABLES = {"csv": "text/csv; charset=utf-8", "xlsx": "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet"}
 """The kinds of files with votes, by their endings."""
@@ -60,11 +62,21 @@ def overview(request: Request, person: Reader, task: Task = None) -> HTMLRespons
     without_names = unnamed(engine_of(request), task) if UNNAMED in report.notes else []
     headings = {one.task: _headings(request, one.task) for one in without_names}
     return show(
-        request, "results.html", person, report=report, task=task, is_old=is_old, computed=results.computed,
-        judged=[tasks[n] for n in results.tasks if n in tasks], tables=_tables(report.means), unnamed=without_names, headings=headings,
-        addresses=request.app.state.addresses, changed_guideline=has_changed(engine_of(request)),
+        request,
+        "results.html",
+        person,
+        report=report,
+        task=task,
+        is_old=is_old,
+        computed=results.computed,
+        judged=[tasks[n] for n in results.tasks if n in tasks],
+        tables=_tables(report.means),
+        unnamed=without_names,
+        headings=headings,
+        addresses=request.app.state.addresses,
+        changed_guideline=has_changed(engine_of(request)),
         excel=find_spec("xlsxwriter") is not None,
-    )  # fmt: skip
+    )
 
 
 def _wait(request: Request, person: Person | None) -> HTMLResponse:
@@ -76,7 +88,9 @@ def _wait(request: Request, person: Person | None) -> HTMLResponse:
 
 def _report_of(request: Request, results: Results, task: int | None) -> ProjectReport:
     """The report of a task, or without one that of the project, with the names of models that people read."""
-    report = results.report if task is None else results.tasks.get(task, results.report if len(results.tasks) < 2 else None)
+    report = (
+        results.report if task is None else results.tasks.get(task, results.report if len(results.tasks) < 2 else None)
+    )
     if report is None:
         raise HTTPException(404, "There are no votes of this task yet.")
     return report.called(partial(choices.title, request.app.state.runs))
@@ -123,7 +137,10 @@ def _tables(means: Sequence[Mean]) -> list[_Table]:
 
 @router.post("/admin/models")
 def name_models(
-    request: Request, person: Admin, task: Annotated[int, Form(ge=1, lt=2**31)], model: Annotated[list[str], Form(default_factory=list)]
+    request: Request,
+    person: Admin,
+    task: Annotated[int, Form(ge=1, lt=2**31)],
+    model: Annotated[list[str], Form(default_factory=list)],
 ) -> Response:
     """Say which models the responses of a task are from."""
     set_models(engine_of(request), task, model, person.id)
@@ -230,14 +247,24 @@ def _page(request: Request, person: Person | None, about: Mapping[str, Any], **v
         compared, run = _compared(request, about["run"]), about["run"]
         runs, found = request.app.state.runs, compared.found
         page = show(
-            request, "summary_of_comparison.html", person, compared=compared, found=found, verdict=compared.verdict,
-            title=choices.title(runs, run), examples=_examples(compared, run), warnings=warnings(found), **common,
-        )  # fmt: skip
+            request,
+            "summary_of_comparison.html",
+            person,
+            compared=compared,
+            found=found,
+            verdict=compared.verdict,
+            title=choices.title(runs, run),
+            examples=_examples(compared, run),
+            warnings=warnings(found),
+            **common,
+        )
     else:
         results, _ = newest_results(request)
         if results is None:
             return _wait(request, person)
-        page = show(request, "summary_of_results.html", person, report=_report_of(request, results, about.get("task")), **common)
+        page = show(
+            request, "summary_of_results.html", person, report=_report_of(request, results, about.get("task")), **common
+        )
     page.headers["Content-Security-Policy"] = POLICY
     return page
 
@@ -253,7 +280,9 @@ def _examples(compared: Comparison, run: str) -> list[AnswerRow]:
     """A few of all questions, of each kind as many as there are of it; good and bad ones are never missing. Nobody chooses them."""
     drawn = random.Random(run)  # the same ones each time
     order = ("bad", "worse", "tie", "", "better")
-    asked = sorted(drawn.sample(compared.found.asked, len(compared.found.asked)), key=lambda one: order.index(compared.said(one)))
+    asked = sorted(
+        drawn.sample(compared.found.asked, len(compared.found.asked)), key=lambda one: order.index(compared.said(one))
+    )
     places = dict.fromkeys(round(n * (len(asked) - 1) / (EXAMPLES - 1)) for n in range(EXAMPLES if asked else 0))
     return [AnswerRow(asked[n], *marked(*map(_short, texts_of(asked[n]))), compared.said(asked[n])) for n in places]
 
@@ -266,7 +295,9 @@ def _table(request: Request, about: Mapping[str, Any]) -> Response:
     """The figures of a chart as a file for spreadsheets."""
     if "run" in about:
         one = _compared(request, about["run"]).verdict
-        counts = {} if one is None else {"new answer better": one.better, "equally good": one.tied, "both bad": one.both_bad}
+        counts = (
+            {} if one is None else {"new answer better": one.better, "equally good": one.tied, "both bad": one.both_bad}
+        )
         counts |= {} if one is None else {"old answer better": one.worse}
         rows: list[Sequence[Any]] = [("said", "count", "share")]
         rows += [(name, count, round(count / sum(counts.values()), 4)) for name, count in counts.items()]

@@ -64,8 +64,12 @@ class RunCurve:
 @router.get("")
 def runs(request: Request, person: Reader) -> Response:
     """All runs and jobs, the newest first."""
-    found = [one for one in entries(request.app.state.runs) if one.run or one.state != "finished"]  # other jobs are shown while they last
-    return show(request, "runs.html", person, runs=found, root=str(request.app.state.runs), may_train=request.app.state.training)
+    found = [
+        one for one in entries(request.app.state.runs) if one.run or one.state != "finished"
+    ]  # other jobs are shown while they last
+    return show(
+        request, "runs.html", person, runs=found, root=str(request.app.state.runs), may_train=request.app.state.training
+    )
 
 
 @router.get("/view")
@@ -81,12 +85,23 @@ def view(request: Request, person: Reader, run: Annotated[list[str], Query(defau
     judged = from_ranges(one.run.judgements.get(project_id(engine), "")) if one.run else set()
     learned = learned_from(engine, judged) if judged else []
     return show(
-        request, "run.html", person, run=one, curves=_curves(one.metrics), result=_result(one), learned=learned,
-        people=len({name for task in learned for name in task.people}), outdated=outdated(engine, judged) if judged else 0,
-        warning=hint_warning(one.metrics), may_train=state.training, addresses=state.addresses, pictures=images(one.folder),
+        request,
+        "run.html",
+        person,
+        run=one,
+        curves=_curves(one.metrics),
+        result=_result(one),
+        learned=learned,
+        people=len({name for task in learned for name in task.people}),
+        outdated=outdated(engine, judged) if judged else 0,
+        warning=hint_warning(one.metrics),
+        may_train=state.training,
+        addresses=state.addresses,
+        pictures=images(one.folder),
         kind=choices.kind_of(one.folder),
-        settings=one.job.details.get("form") if one.job else None, second_half=describe_second_half(one.held_out),
-    )  # fmt: skip
+        settings=one.job.details.get("form") if one.job else None,
+        second_half=describe_second_half(one.held_out),
+    )
 
 
 @router.get("/picture")
@@ -174,10 +189,16 @@ def _result(one: Entry) -> dict[str, Any]:
 
 def _curves(rows: Sequence[Mapping[str, Any]]) -> list[RunCurve]:
     """What the model learns from, and what tells whether it learned more than these answers."""
-    numbers = lambda kind, key: [(row["step"], row[key]) for row in rows if row["kind"] == kind and isinstance(row.get(key), int | float)]
+    numbers = lambda kind, key: [
+        (row["step"], row[key]) for row in rows if row["kind"] == kind and isinstance(row.get(key), int | float)
+    ]
     learned, agrees, error = numbers("train", "loss"), numbers("eval", "accuracy"), numbers("eval", "loss")
     # It is compared with how this training began: that is 50% for a good model, too.
-    held_out = _curve(t("Learned what people prefer"), agrees, is_share=True) if agrees else _curve(t("Error on new questions"), error)
+    held_out = (
+        _curve(t("Learned what people prefer"), agrees, is_share=True)
+        if agrees
+        else _curve(t("Error on new questions"), error)
+    )
     return [one for one in (_curve(t("Error"), learned), held_out) if one is not None]
 
 
@@ -190,4 +211,6 @@ def _curve(name: str, points: Sequence[tuple[int, float]], *, is_share: bool = F
     x = lambda step: WIDTH * (step - steps[0]) / max(1, steps[-1] - steps[0])
     y = lambda value: HEIGHT - 4 - (HEIGHT - 8) * (value - low) / ((high - low) or 1)
     drawn = [*points[:: -(-len(points) // WIDTH)], points[-1]]  # a long run has more points than the picture
-    return RunCurve(name, " ".join(f"{x(step):.1f},{y(value):.1f}" for step, value in drawn), values[0], values[-1], is_share)
+    return RunCurve(
+        name, " ".join(f"{x(step):.1f},{y(value):.1f}" for step, value in drawn), values[0], values[-1], is_share
+    )

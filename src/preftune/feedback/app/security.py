@@ -15,7 +15,12 @@ from preftune.feedback.uploads import LARGEST
 LARGEST_REQUEST = 2 * 2**20
 API, LARGEST_API_REQUEST = "/api/v1/", 20 * 2**20
 """Where programs ask, and how much they may send. They show a token; cookies count for nothing there."""
-LARGER = {"/upload": LARGEST + 2**20, "/facts": LARGEST + 2**20, "/generate": LARGEST_API_REQUEST, "/compare": LARGEST_API_REQUEST}
+LARGER = {
+    "/upload": LARGEST + 2**20,
+    "/facts": LARGEST + 2**20,
+    "/generate": LARGEST_API_REQUEST,
+    "/compare": LARGEST_API_REQUEST,
+}
 """Addresses that take more. They check who asks before they read anything."""
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
@@ -90,7 +95,9 @@ class RateLimit:
         """Count an event under each name; False where one of them has had too many."""
         now, allowed = time.monotonic(), True
         if len(self._events) > 10_000:
-            self._events = defaultdict(deque, {name: times for name, times in self._events.items() if times[-1] > now - self.seconds})
+            self._events = defaultdict(
+                deque, {name: times for name, times in self._events.items() if times[-1] > now - self.seconds}
+            )
         for name in names:
             times = self._events[name]
             while times and times[0] <= now - self.seconds:

@@ -25,7 +25,13 @@ from preftune.data.facts import Facts
 from preftune.data.packing.calls import Call, before_calls, calls_in
 from preftune.data.packing.template import Tools
 from preftune.errors import UserError
-from preftune.feedback.app.serve_requests import DEFAULT_CONTINUATION, AnswerRequest, ChatRequest, RewardRequest, TextRequest
+from preftune.feedback.app.serve_requests import (
+    DEFAULT_CONTINUATION,
+    AnswerRequest,
+    ChatRequest,
+    RewardRequest,
+    TextRequest,
+)
 from preftune.feedback.app.speakers import CountedReply, LocalModel, checked
 from preftune.judges.completion import CUT, Reply
 from preftune.judges.judge import Judge
@@ -60,19 +66,26 @@ class Answer:
                 last = reply
             ended.append(last)
         kind = "chat.completion" if self.chat else "text_completion"
-        choices = [self._choice(index, self._content(*self._said(last)), self._finish(last)) for index, last in enumerate(ended)]
+        choices = [
+            self._choice(index, self._content(*self._said(last)), self._finish(last))
+            for index, last in enumerate(ended)
+        ]
         return {**self.head, "object": kind, "choices": choices, "usage": self._usage(ended)}
 
     def events(self, *, usage: bool) -> Iterator[str]:
         """The answer piece by piece, as server-sent events; with `usage` the last one has the numbers of tokens."""
-        head = {**self.head, "object": "chat.completion.chunk" if self.chat else "text_completion"} | ({"usage": None} if usage else {})
+        head = {**self.head, "object": "chat.completion.chunk" if self.chat else "text_completion"} | (
+            {"usage": None} if usage else {}
+        )
         event = lambda choices, **more: f"data: {json.dumps({**head, 'choices': choices, **more})}\n\n"
         ended = list[CountedReply]()
         try:
             for index, replies in enumerate(self.choices):
                 for piece in self._pieces(replies, ended):
                     yield event([self._choice(index, piece)])
-                yield event([self._choice(index, {"delta": {}} if self.chat else {"text": ""}, self._finish(ended[-1]))])
+                yield event(
+                    [self._choice(index, {"delta": {}} if self.chat else {"text": ""}, self._finish(ended[-1]))]
+                )
             if usage:
                 yield event([], usage=self._usage(ended))
         except UserError as error:  # the answer has begun, so its status cannot say it
@@ -105,7 +118,9 @@ class Answer:
     def _content(self, text: str, calls: Sequence[Call]) -> dict[str, Any]:
         if not self.chat:
             return {"text": text}
-        called = {"content": text or None, "tool_calls": [_as_json(call) for call in calls]} if calls else {"content": text}
+        called = (
+            {"content": text or None, "tool_calls": [_as_json(call) for call in calls]} if calls else {"content": text}
+        )
         return {"message": {"role": "assistant", **called}}
 
     def _choice(self, index: int, content: dict[str, Any], finish: str | None = None) -> dict[str, Any]:
@@ -145,7 +160,10 @@ def create_api(models: Mapping[str, LocalModel], judge: Judge | None = None, fac
     judging = threading.Lock()
     describe = lambda name: {"id": name, "object": "model", "created": 0, "owned_by": "preftune"}
     unknown = lambda name: _error(
-        t("there is no model {name!r}, only {models}", name, ", ".join(models)), 404, param="model", code="model_not_found"
+        t("there is no model {name!r}, only {models}", name, ", ".join(models)),
+        404,
+        param="model",
+        code="model_not_found",
     )
 
     @api.get("/v1/models")
@@ -169,7 +187,11 @@ def create_api(models: Mapping[str, LocalModel], judge: Judge | None = None, fac
             return unknown(asked.model)
         settings, n = asked.sampling(longest), asked.n or 1
         ask = models[asked.model].answers
-        first, *rest = [check(ask(prompt, **settings, number=k, tools=form.get("tools", ()))) for prompt in prompts for k in range(n)]
+        first, *rest = [
+            check(ask(prompt, **settings, number=k, tools=form.get("tools", ())))
+            for prompt in prompts
+            for k in range(n)
+        ]
         head = {"id": f"preftune-{secrets.token_hex(12)}", "created": int(time.time()), "model": asked.model, **about}
         if not asked.stream:
             whole = await Answer(head, [first, *rest], n, **form).whole(request)
@@ -182,13 +204,18 @@ def create_api(models: Mapping[str, LocalModel], judge: Judge | None = None, fac
     @api.post("/v1/chat/completions")
     async def chat(request: Request, asked: ChatRequest) -> Response:
         asked.require_supported()
-        longest, most = asked.max_completion_tokens or asked.max_tokens, 1 if asked.parallel_tool_calls is False else None
+        longest, most = (
+            asked.max_completion_tokens or asked.max_tokens,
+            1 if asked.parallel_tool_calls is False else None,
+        )
         turns, about = asked.turns(), dict[str, Any]()
         check: Check = iter
         if facts is not None:
             turns, about["sources"] = facts.tell_plain(turns)
             check = partial(checked, facts, turns)
-        return await answer(request, asked, [turns], longest, about, check, chat=True, tools=asked.shown_tools(), most_calls=most)
+        return await answer(
+            request, asked, [turns], longest, about, check, chat=True, tools=asked.shown_tools(), most_calls=most
+        )
 
     @api.post("/get_reward")
     def get_reward(asked: RewardRequest) -> Response:

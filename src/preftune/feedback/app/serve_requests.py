@@ -22,14 +22,31 @@ from preftune.judges.judge import Judge, ask
 DEFAULT_CONTINUATION = 16
 """Tokens that continue a text where a request does not say how many, as in OpenAI's API."""
 _NO_EFFECT = {
-    "user", "metadata", "service_tier", "safety_identifier", "prompt_cache_key", "prompt_cache_retention", "prediction",
-}  # fmt: skip
+    "user",
+    "metadata",
+    "service_tier",
+    "safety_identifier",
+    "prompt_cache_key",
+    "prompt_cache_retention",
+    "prediction",
+}
 """Settings that change no answer: they are about accounts, costs and speed."""
 _OFF: dict[str, Any] = {
-    "frequency_penalty": 0, "presence_penalty": 0, "logit_bias": {}, "logprobs": False, "top_logprobs": 0, "store": False, "echo": False,
-    "suffix": "", "best_of": 1, "functions": [], "function_call": "none", "modalities": ["text"], "response_format": {"type": "text"},
+    "frequency_penalty": 0,
+    "presence_penalty": 0,
+    "logit_bias": {},
+    "logprobs": False,
+    "top_logprobs": 0,
+    "store": False,
+    "echo": False,
+    "suffix": "",
+    "best_of": 1,
+    "functions": [],
+    "function_call": "none",
+    "modalities": ["text"],
+    "response_format": {"type": "text"},
     "verbosity": "medium",
-}  # fmt: skip
+}
 """Settings that are not supported, with the value that asks for nothing."""
 _ELSEWHERE = "Leave it out, or serve the model with vLLM, whose command `preftune serve` prints."
 
@@ -67,7 +84,12 @@ class AnswerRequest(BaseModel):
 
     def sampling(self, longest: int | None) -> dict[str, Any]:
         """The settings as the model's process takes them. Without `longest` an answer may fill the model's context."""
-        chosen = {"top_p": self.top_p, "min_p": self.min_p, "repetition_penalty": self.repetition_penalty, "max_new_tokens": longest}
+        chosen = {
+            "top_p": self.top_p,
+            "min_p": self.min_p,
+            "repetition_penalty": self.repetition_penalty,
+            "max_new_tokens": longest,
+        }
         return {name: value for name, value in chosen.items() if value is not None} | {
             "temperature": 1.0 if self.temperature is None else self.temperature,
             "top_k": max(0, self.top_k or 0),  # vLLM's -1 is off
@@ -98,9 +120,15 @@ class ChatRequest(AnswerRequest):
         except RowError as error:
             raise UserError(": ".join(filter(None, (meaning(error.reason), error.detail))), where="messages") from None
         if any(not image.startswith("data:") for image in images_in(turns)):
-            raise UserError("an image is no `data:` address", where="messages", fix="Send the image itself: data:image/png;base64,...")
+            raise UserError(
+                "an image is no `data:` address",
+                where="messages",
+                fix="Send the image itself: data:image/png;base64,...",
+            )
         assert not isinstance(turns, str)
-        names = {call.get("id"): call["function"]["name"] for turn in turns for call in turn.extra.get("tool_calls", ())}
+        names = {
+            call.get("id"): call["function"]["name"] for turn in turns for call in turn.extra.get("tool_calls", ())
+        }
         named = lambda extra: {"name": names[extra["tool_call_id"]]} if extra.get("tool_call_id") in names else {}
         return [{"role": turn.role, "content": turn.content, **named(turn.extra), **turn.extra} for turn in turns]
 
@@ -114,7 +142,9 @@ class ChatRequest(AnswerRequest):
         if any(not isinstance(function, Mapping) or not function.get("name") for function in functions):
             raise UserError("only tools of the type function are supported, each with a name", where="tools")
         if any(function.pop("strict", None) for function in functions if isinstance(function, dict)):
-            raise UserError("arguments are not held to the schema, as `strict` wants", where="tools", fix="Leave `strict` out.")
+            raise UserError(
+                "arguments are not held to the schema, as `strict` wants", where="tools", fix="Leave `strict` out."
+            )
         return tools_of({"tools": self.tools})
 
 

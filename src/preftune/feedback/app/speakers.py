@@ -29,7 +29,13 @@ Turns = Sequence[Mapping[str, str]]
 """A conversation, as turns with `role` and `content`."""
 TEMPERATURE, LONGEST = 0.7, 512
 """How a model answers somebody who waits; the longest answer in tokens."""
-REMOTE: dict[str, Any] = {"temperature": TEMPERATURE, "max_tokens": None, "timeout": 60.0, "attempts": 2, "patience": 20.0}
+REMOTE: dict[str, Any] = {
+    "temperature": TEMPERATURE,
+    "max_tokens": None,
+    "timeout": 60.0,
+    "attempts": 2,
+    "patience": 20.0,
+}
 """Requests to a model behind an API; somebody waits for the answer."""
 
 
@@ -166,23 +172,35 @@ class LocalModel:
                     yield Waiting("", doing=line["waiting"])
                     continue
                 text = line["text"] if continues else without_thoughts(line["text"])
-                yield CountedReply(text, CUT if line.get("cut") else "", line.get("prompt_tokens", 0), line.get("tokens", 0))
+                yield CountedReply(
+                    text, CUT if line.get("cut") else "", line.get("prompt_tokens", 0), line.get("tokens", 0)
+                )
                 if "cut" in line:
                     return
         finally:
             left.set()
-        raise UserError("the model's process has ended; most likely the memory ran out", where=self.name, fix="Choose a smaller model.")
+        raise UserError(
+            "the model's process has ended; most likely the memory ran out",
+            where=self.name,
+            fix="Choose a smaller model.",
+        )
 
-    def _ask(self, question: Mapping[str, Any], put: Callable[[dict[str, Any] | None], None], left: threading.Event) -> None:
+    def _ask(
+        self, question: Mapping[str, Any], put: Callable[[dict[str, Any] | None], None], left: threading.Event
+    ) -> None:
         if self._turn.locked():
             put({"waiting": "turn"})
         with self._turn, suppress(OSError, ValueError):
             put({"waiting": "start"})
-            while not left.is_set() and self._hear(self._write(question), put, left):  # the process had just ended, as nobody asked
+            while not left.is_set() and self._hear(
+                self._write(question), put, left
+            ):  # the process had just ended, as nobody asked
                 continue
         put(None)
 
-    def _hear(self, process: subprocess.Popen[str], put: Callable[[dict[str, Any] | None], None], left: threading.Event) -> bool:
+    def _hear(
+        self, process: subprocess.Popen[str], put: Callable[[dict[str, Any] | None], None], left: threading.Event
+    ) -> bool:
         """Hand on what the process says, and tell it when nobody waits. Returns whether it ended in peace before it heard the question."""
         assert process.stdout is not None and process.stdin is not None
         heard = told = False
@@ -212,5 +230,7 @@ class LocalModel:
         with cls._starting:
             if cls._process is None or cls._process.poll() is not None:
                 command = [sys.executable, "-P", "-m", "preftune.sampling.talk"]
-                cls._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8")
+                cls._process = subprocess.Popen(
+                    command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8"
+                )
             return cls._process

@@ -44,12 +44,25 @@ def take(request: Request, person: Reader, run: str) -> Response:
     may_export = state.training and person.role == "admin" and find_spec("gguf") is not None
     writes = kind_of(model) == TEXT
     return show(
-        request, "take.html", person, run=run, title=choices.title(state.runs, run), name=name, base=manifest.config.get("model"),
-        ways=[way for way in ways_of(model, f"./{name}", name) if way.name not in READ_GGUF or not (files or may_export)],
-        whole=in_words(size("whole")), adapter=in_words(size(ADAPTER)) if alone else "", writes=writes, files=files,
-        answers=choices.kind_of(folder) == "answers", **_team(request, run),
-        job=background.job(exported) if (exported / JOB_FILE).exists() else None, may_export=may_export,
-    )  # fmt: skip
+        request,
+        "take.html",
+        person,
+        run=run,
+        title=choices.title(state.runs, run),
+        name=name,
+        base=manifest.config.get("model"),
+        ways=[
+            way for way in ways_of(model, f"./{name}", name) if way.name not in READ_GGUF or not (files or may_export)
+        ],
+        whole=in_words(size("whole")),
+        adapter=in_words(size(ADAPTER)) if alone else "",
+        writes=writes,
+        files=files,
+        answers=choices.kind_of(folder) == "answers",
+        **_team(request, run),
+        job=background.job(exported) if (exported / JOB_FILE).exists() else None,
+        may_export=may_export,
+    )
 
 
 def _team(request: Request, run: str) -> dict[str, Any]:
@@ -75,7 +88,9 @@ def download(request: Request, person: Reader, run: str, part: Literal["whole", 
 
 
 @router.post("/gguf")
-def export(request: Request, person: Starter, run: FormText, weights: Annotated[Literal["q8_0", "f16"], Form()]) -> Response:
+def export(
+    request: Request, person: Starter, run: FormText, weights: Annotated[Literal["q8_0", "f16"], Form()]
+) -> Response:
     """Write the model as a GGUF file, in the background."""
     runs: Path = request.app.state.runs
     folder, _ = choices.run_folder(runs, run)
@@ -100,7 +115,9 @@ def download_file(request: Request, person: Reader, run: str, name: str) -> Resp
 def exported_files(folder: Path, model: Path) -> list[Path]:
     """The GGUF files of a model and the Modelfile for Ollama. Those of an earlier state of the model are left out."""
     trained = (model / "config.json").stat().st_mtime
-    return [file for file in (*sorted(folder.glob("*.gguf")), *folder.glob("Modelfile")) if file.stat().st_mtime >= trained]
+    return [
+        file for file in (*sorted(folder.glob("*.gguf")), *folder.glob("Modelfile")) if file.stat().st_mtime >= trained
+    ]
 
 
 def file_name(run: str) -> str:

@@ -39,12 +39,21 @@ def settings_in(form: Mapping[str, str], kind: str) -> dict[str, Any]:
     if not (people.isascii() and people.isdigit() and 1 <= int(people) <= MOST_PEOPLE):
         raise UserError(t("1 to {most} people can judge each question", MOST_PEOPLE), where="overlap")
     known, shown = KINDS[kind].options, form.get("asks") == kind  # a box that is not ticked is not sent
-    options: dict[str, Any] = {name: form.get(name) == "on" for name in ("strength", "comments") if shown and name in known}
+    options: dict[str, Any] = {
+        name: form.get(name) == "on" for name in ("strength", "comments") if shown and name in known
+    }
     options |= {name: names_in(form[name]) for name in ("attributes", "categories") if name in known and name in form}
     if "scale" in known and shown:
         ends = [form.get(name, "").strip()[:40] for name in ("lowest", "highest")]
-        options |= {"scale": int(scale) if scale.isascii() and scale.isdigit() else 0, "labels": ends if all(ends) else []}
-    return {"overlap": int(people), "guideline": form.get("guideline", "").replace("\r\n", "\n").strip(), "options": options}
+        options |= {
+            "scale": int(scale) if scale.isascii() and scale.isdigit() else 0,
+            "labels": ends if all(ends) else [],
+        }
+    return {
+        "overlap": int(people),
+        "guideline": form.get("guideline", "").replace("\r\n", "\n").strip(),
+        "options": options,
+    }
 
 
 def task_of(request: Request, number: int) -> Task:
@@ -57,12 +66,24 @@ def task_of(request: Request, number: int) -> Task:
 
 def _page(request: Request, person: Person, task: Task, status: int = 200, /, **values: Any) -> Response:
     added = tasks.additions(engine_of(request), task.id)
-    changed = tasks.corrected_items(engine_of(request), task.id, added[0].key) if values.get("ready") and len(added) > 1 else {}
+    changed = (
+        tasks.corrected_items(engine_of(request), task.id, added[0].key)
+        if values.get("ready") and len(added) > 1
+        else {}
+    )
     shown = [_difference(engine_of(request), *both) for both in [*changed.items()][:MOST_SHOWN]]
     about = {"changed": len(changed), "differences": shown, "seen": _shown(task)}
     values = {**about, "ready": False, "saved": (), "error": None, "theirs": "", **values}
     return show(
-        request, "task.html", person, status, task=task, additions=added, example=task.name == demo.EXAMPLE, most=MOST_PEOPLE, **values
+        request,
+        "task.html",
+        person,
+        status,
+        task=task,
+        additions=added,
+        example=task.name == demo.EXAMPLE,
+        most=MOST_PEOPLE,
+        **values,
     )
 
 
@@ -76,7 +97,9 @@ class Difference(NamedTuple):
 
 def _difference(engine: Engine, old: int, new: int) -> Difference:
     both = [stored_items.whole(engine, item) for item in (old, new)]
-    by_model = lambda one: [text for _, text in sorted(zip(one.models, one.texts, strict=True), key=lambda row: row[0] or "")]
+    by_model = lambda one: [
+        text for _, text in sorted(zip(one.models, one.texts, strict=True), key=lambda row: row[0] or "")
+    ]
     texts = zip(*([one.item.prompt, *by_model(one)] for one in both), strict=True)
     return Difference(both[1].item.prompt, [marked(*pair) for pair in texts if pair[0] != pair[1]])
 
@@ -101,7 +124,12 @@ def _changed(wanted: dict[str, Any], seen: Mapping[str, Any]) -> dict[str, Any]:
     """Of the settings in a form, those that differ from what its page showed: others may have changed the rest since."""
     changed = {name: None if seen.get(name) == wanted[name] else wanted[name] for name in ("overlap", "guideline")}
     before = seen.get("options", {})
-    return {**changed, "options": {name: value for name, value in wanted["options"].items() if name not in before or before[name] != value}}
+    return {
+        **changed,
+        "options": {
+            name: value for name, value in wanted["options"].items() if name not in before or before[name] != value
+        },
+    }
 
 
 @router.get("/tasks/{number}")
@@ -120,7 +148,10 @@ async def change(request: Request, person: Admin, number: Id) -> Response:
         changed = _changed(settings_in(form, found.kind), seen)
         now = found.guideline.strip()
         if changed["guideline"] not in (None, now) and now != seen.get("guideline", now):
-            error = UserError("somebody else has changed the guideline in the meantime", fix="Put both texts together, and save again.")
+            error = UserError(
+                "somebody else has changed the guideline in the meantime",
+                fix="Put both texts together, and save again.",
+            )
             return _page(request, person, typed, 409, error=error, theirs=now, seen=_shown(found))
         extend(engine_of(request), found.name, found.kind, (), **changed, by=person.id)
     except UserError as error:
@@ -143,7 +174,9 @@ def replace_outdated(request: Request, person: Admin, number: Id, key: FormText)
 
 
 @router.post("/tasks/{number}/added/{action}")
-def take_back(request: Request, person: Admin, number: Id, action: Literal["delete", "restore"], key: FormText = "") -> Response:
+def take_back(
+    request: Request, person: Admin, number: Id, action: Literal["delete", "restore"], key: FormText = ""
+) -> Response:
     """Take back what was added at once, such as a wrong file, or undo that."""
     engine = engine_of(request)
     if action == "restore":
@@ -176,11 +209,22 @@ def begin(request: Request, person: Admin) -> Response:
     remove_old(engine_of(request))
     every, facts = tasks.all_tasks(engine_of(request)), facts_of(request)
     there, deleted = [one for one in every if one.removed is None], [one for one in every if one.removed is not None]
-    example, answers = next((one for one in there if one.name == demo.EXAMPLE), None), "/generate" in request.app.state.addresses
+    example, answers = (
+        next((one for one in there if one.name == demo.EXAMPLE), None),
+        "/generate" in request.app.state.addresses,
+    )
     return show(
-        request, "begin.html", person, tasks=there, deleted=deleted, example=example, answers=answers, largest=LARGEST,
-        examples=demo.EXAMPLES, documents=len({one.source for one in facts.passages()}) if facts else 0,
-    )  # fmt: skip
+        request,
+        "begin.html",
+        person,
+        tasks=there,
+        deleted=deleted,
+        example=example,
+        answers=answers,
+        largest=LARGEST,
+        examples=demo.EXAMPLES,
+        documents=len({one.source for one in facts.passages()}) if facts else 0,
+    )
 
 
 @router.post("/begin/example")

@@ -68,7 +68,9 @@ class Queue:
         """While an answer is written. Raises UserError where one must wait."""
         with self._lock:
             if visitor in self._waiting:
-                raise UserError("your last question is still being answered", fix="Wait for the answer, then ask again.")
+                raise UserError(
+                    "your last question is still being answered", fix="Wait for the answer, then ask again."
+                )
             if len(self._waiting) >= MOST:
                 raise UserError("many people ask at this moment", fix="Try again in a minute.")
             self._waiting.add(visitor)
@@ -110,12 +112,16 @@ def begin(request: Request, token: str) -> Response:
         model.wake()
     page = _page(request, token, talk_of(run))
     if VISITOR not in request.cookies:
-        page.set_cookie(VISITOR, secrets.token_urlsafe(12), httponly=True, samesite="lax", secure=request.app.state.secure)
+        page.set_cookie(
+            VISITOR, secrets.token_urlsafe(12), httponly=True, samesite="lax", secure=request.app.state.secure
+        )
     return page
 
 
 @open_router.post("/{token}")
-def say(request: Request, token: str, turns: FormText = "[]", answers: FormText = "[]", message: FormText = "") -> Response:
+def say(
+    request: Request, token: str, turns: FormText = "[]", answers: FormText = "[]", message: FormText = ""
+) -> Response:
     """Show the talk with the answer. A page without script has none yet: then it waits for it."""
     talk = _talk(request, token, turns, answers, message)
     if not talk.answers:
@@ -125,7 +131,9 @@ def say(request: Request, token: str, turns: FormText = "[]", answers: FormText 
 
 
 @open_router.post("/{token}/words")
-def stream(request: Request, token: str, turns: FormText = "[]", answers: FormText = "[]", message: FormText = "") -> Response:
+def stream(
+    request: Request, token: str, turns: FormText = "[]", answers: FormText = "[]", message: FormText = ""
+) -> Response:
     """The answer while it is written."""
     talk = _talk(request, token, turns, answers, message)
     return written(request, talk, lambda: _model(request, talk.run), request.app.state.queue.turn(_visitor(request)))
@@ -134,6 +142,15 @@ def stream(request: Request, token: str, turns: FormText = "[]", answers: FormTe
 def _page(request: Request, token: str, talk: Talk) -> Response:
     here, name = f"/team/{token}", choices.title(request.app.state.runs, talk.run)
     return show(
-        request, "team.html", None, talk=talk, names=[name], instead=[], remembered=remembered(talk), saved=False, longest=LONGEST,
-        address=here, anew=here,
-    )  # fmt: skip
+        request,
+        "team.html",
+        None,
+        talk=talk,
+        names=[name],
+        instead=[],
+        remembered=remembered(talk),
+        saved=False,
+        longest=LONGEST,
+        address=here,
+        anew=here,
+    )

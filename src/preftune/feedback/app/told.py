@@ -43,7 +43,11 @@ def taken(answer: str, prompt: Any) -> list[str]:
     if known is None:
         return []
     there = [f" {' '.join(_words(passage))} " for passage in known.passages]
-    asked = {word for turn in prompt if turn["role"] == "user" for word in _words(turn["content"])} | FUNCTION_WORDS | _LINKS
+    asked = (
+        {word for turn in prompt if turn["role"] == "user" for word in _words(turn["content"])}
+        | FUNCTION_WORDS
+        | _LINKS
+    )
     words, found, at = _words(answer), dict[str, None](), 0
     while at < len(words):
         end = at

@@ -35,7 +35,16 @@ from preftune.feedback.export import records_of, votes_on_own_answers
 from preftune.feedback.jobs import background
 from preftune.feedback.jobs.listing import Entry, entries, entry
 from preftune.feedback.judgements import counted, judged_since, learned_from
-from preftune.feedback.methods import ABOUT, BY_METHOD, Suggestion, project_split_rule, select_training_prompts, split, suggestions, usable
+from preftune.feedback.methods import (
+    ABOUT,
+    BY_METHOD,
+    Suggestion,
+    project_split_rule,
+    select_training_prompts,
+    split,
+    suggestions,
+    usable,
+)
 from preftune.feedback.models import key_of
 from preftune.feedback.report import AnnotatorAgreement, report
 from preftune.feedback.tasks import all_tasks
@@ -114,7 +123,12 @@ def form(request: Request, person: Admin, again: Annotated[str, Query(alias="fro
 def estimate(request: Request, person: Admin) -> Response:
     """How long it takes and whether it fits, for the settings in the form."""
     asked = wish(request.query_params)
-    return show(request, "estimate.html", person, estimate=_estimate(request, _suggested(request.app.state.engine, asked), asked))
+    return show(
+        request,
+        "estimate.html",
+        person,
+        estimate=_estimate(request, _suggested(request.app.state.engine, asked), asked),
+    )
 
 
 @router.get("/models")
@@ -149,7 +163,10 @@ def measure_ahead(request: Request) -> None:
 
 def _models(runs: Path, chosen: Suggestion) -> dict[str, str]:
     """The titles of models that were trained here and can learn from this, by their folders."""
-    return {str(one.folder / FINAL): one.title for one in choices.trained(runs, "draws" if chosen.draws else "answers").values()}
+    return {
+        str(one.folder / FINAL): one.title
+        for one in choices.trained(runs, "draws" if chosen.draws else "answers").values()
+    }
 
 
 @dataclass(frozen=True)
@@ -208,18 +225,28 @@ def _offers(request: Request, chosen: Suggestion, asked: Wish) -> list[Offer]:
     """Three models for the language and the time that were asked for. None for pictures."""
     if chosen.draws:
         return []
-    needs = request.app.state.estimates.models() if find(chosen.method).loss else []  # who samples takes as long as its answers are
+    needs = (
+        request.app.state.estimates.models() if find(chosen.method).loss else []
+    )  # who samples takes as long as its answers are
     share = _share(chosen)
     takes = {one.name: ordinary(one, share) for one in needs or ()}
-    language, minutes = asked.language or _language(chosen), int(asked.minutes) if asked.minutes.isdecimal() else MINUTES
+    language, minutes = (
+        asked.language or _language(chosen),
+        int(asked.minutes) if asked.minutes.isdecimal() else MINUTES,
+    )
     own = [replace(one, seconds=60 * (takes[one.name].minutes or (0,))[0]) for one in needs or ()]
     best = [model for model, _ in suggest(language, minutes, own)] if own else speaking(language)[:3]
-    return [Offer(one, takes.get(one.name, RunEstimate(pending=needs is None, later=True)), is_here(one.name)) for one in best]
+    return [
+        Offer(one, takes.get(one.name, RunEstimate(pending=needs is None, later=True)), is_here(one.name))
+        for one in best
+    ]
 
 
 def _share(chosen: Suggestion) -> float:
     """How many words it has to learn from, compared with an ordinary training."""
-    texts = (text for one in chosen.records for text in (as_text(one.prompt), *(response.text for response in one.responses)))
+    texts = (
+        text for one in chosen.records for text in (as_text(one.prompt), *(response.text for response in one.responses))
+    )
     return (1 - FIFTH) * (sum(map(length, texts)) + TEMPLATE * len(chosen.records)) / (COMPARISONS * WORDS)
 
 
@@ -247,12 +274,27 @@ def _page(request: Request, person: Any, asked: Wish, mistake: str = "") -> Resp
     asked = replace(asked, model=asked.model or _beforehand(request, last, offers) or offered[0])
     people = {comparison.annotator for one in chosen.records for comparison in one.comparisons if comparison.annotator}
     return show(
-        request, "train.html", person, 400 if mistake else 200, found=found, chosen=chosen, models=models, offers=offers, last=last,
-        form=asked, fields=_fields(chosen), agreement=_agreement(engine, chosen), people=len(people), mistake=mistake,
-        estimate=_estimate(request, found, asked), waiting=any(one.job and one.job.active for one in known),
-        reads=not chosen.draws and facts_of(request) is not None, own_votes=votes_on_own_answers(engine),
-        kept_aside=_count_held_out_prompts(engine, chosen), detectable_percent=detectable_percent,
-    )  # fmt: skip
+        request,
+        "train.html",
+        person,
+        400 if mistake else 200,
+        found=found,
+        chosen=chosen,
+        models=models,
+        offers=offers,
+        last=last,
+        form=asked,
+        fields=_fields(chosen),
+        agreement=_agreement(engine, chosen),
+        people=len(people),
+        mistake=mistake,
+        estimate=_estimate(request, found, asked),
+        waiting=any(one.job and one.job.active for one in known),
+        reads=not chosen.draws and facts_of(request) is not None,
+        own_votes=votes_on_own_answers(engine),
+        kept_aside=_count_held_out_prompts(engine, chosen),
+        detectable_percent=detectable_percent,
+    )
 
 
 def _count_held_out_prompts(engine: Engine, chosen: Suggestion) -> int:
@@ -297,12 +339,16 @@ def command(chosen: Suggestion, asked: Wish, facts: Path | None = None) -> tuple
     lines = [line.strip() for line in asked.lines.splitlines() if line.strip()]
     given = dict(line.removeprefix("--").split("=", 1) for line in lines if "=" in line)
     if wrong := next((line for line in lines if "=" not in line), None):
-        raise UserError(t("{word!r} is no setting", wrong), fix="Write key=value, for instance lr=1e-5 or method.beta=0.2.")
+        raise UserError(
+            t("{word!r} is no setting", wrong), fix="Write key=value, for instance lr=1e-5 or method.beta=0.2."
+        )
     given = {name.strip(): value.strip() for name, value in given.items()}
     if ours := next((name for name in given if name.partition(".")[0] in OURS), None):
         raise UserError(t("`{key}` is set by this page", ours), fix="Remove the line.")
     if not asked.chosen:
-        raise UserError("no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub.")
+        raise UserError(
+            "no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub."
+        )
     method = given.pop("use", chosen.method)
     if is_code(method):
         raise UserError("a method in a file works with the command `preftune train` alone", where="use")
@@ -330,7 +376,9 @@ def _estimate(request: Request, found: Sequence[Suggestion], asked: Wish) -> Run
         load(find(method).config, None, [*settings, "data=records", "eval_data=records", "output=run"])
         if chosen.draws:
             return RunEstimate(later=True)
-        if offer := next((one for one in _offers(request, chosen, asked) if one.model.name == asked.model and not one.here), None):
+        if offer := next(
+            (one for one in _offers(request, chosen, asked) if one.model.name == asked.model and not one.here), None
+        ):
             return RunEstimate(later=True) if asked.values or asked.lines else offer.takes
         return estimates.of([method, *settings], split(chosen.records, project_split_rule(request.app.state.engine))[0])
     except UserError as error:
@@ -348,7 +396,11 @@ def _start(request: Request, asked: Wish) -> str:
         records = chosen.records if method == chosen.method else usable(method, chosen.records)
         training, held_out = split(records, project_split_rule(engine))
         files = {"data": folder / TRAINING, "eval_data": folder / HELD_OUT}
-        words = [*settings, *(f"{name}={json.dumps(str(file))}" for name, file in files.items()), f"output={json.dumps(str(folder))}"]
+        words = [
+            *settings,
+            *(f"{name}={json.dumps(str(file))}" for name, file in files.items()),
+            f"output={json.dumps(str(folder))}",
+        ]
         if facts:
             shutil.copytree(facts.path, folder / FACTS, ignore=shutil.ignore_patterns(".*"))
         formats.write(training, files["data"])

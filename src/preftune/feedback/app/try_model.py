@@ -163,7 +163,10 @@ def answered(request: Request, talk: Talk, speakers: Sequence[Speaker]) -> Talk:
 
 
 def written(
-    request: Request, talk: Talk, speakers: Callable[[], Sequence[Speaker]], turn: AbstractContextManager[None] | None = None
+    request: Request,
+    talk: Talk,
+    speakers: Callable[[], Sequence[Speaker]],
+    turn: AbstractContextManager[None] | None = None,
 ) -> Response:
     """The answers while they are written: one JSON object a line, with the number of the model and its answer so far, or why it waits.
 
@@ -176,7 +179,11 @@ def written(
                 asked, sources = _told(request, talk)
                 for side, one in enumerate(speakers()):
                     for given in one.replies(asked, talk.temperature):
-                        line = {"waiting": given.doing} if isinstance(given, Waiting) else _said(given, sources).model_dump()
+                        line = (
+                            {"waiting": given.doing}
+                            if isinstance(given, Waiting)
+                            else _said(given, sources).model_dump()
+                        )
                         yield json.dumps({"side": side, **line}) + "\n"
         except UserError as error:
             yield json.dumps({"error": str(error)}) + "\n"
@@ -190,12 +197,24 @@ def remembered(talk: Talk) -> dict[str, str]:
 
 
 def _page(request: Request, person: Person, talk: Talk, saved: bool = False) -> Response:
-    names, facts = [choices.title(request.app.state.runs, name) for name, _ in models(request, talk.run)], facts_of(request)
+    names, facts = (
+        [choices.title(request.app.state.runs, name) for name, _ in models(request, talk.run)],
+        facts_of(request),
+    )
     instead = [sent(facts, _told(request, talk)[0], one.text) if facts else one.text for one in talk.answers]
     return show(
-        request, "try.html", person, talk=talk, names=names, instead=instead, remembered={"run": talk.run, **remembered(talk)}, saved=saved,
-        longest=LONGEST, address="/try", anew=f"/try?run={quote(talk.run)}",
-    )  # fmt: skip
+        request,
+        "try.html",
+        person,
+        talk=talk,
+        names=names,
+        instead=instead,
+        remembered={"run": talk.run, **remembered(talk)},
+        saved=saved,
+        longest=LONGEST,
+        address="/try",
+        anew=f"/try?run={quote(talk.run)}",
+    )
 
 
 def _told(request: Request, talk: Talk) -> tuple[list[dict[str, str]], list[str]]:

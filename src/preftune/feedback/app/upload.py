@@ -62,7 +62,9 @@ async def send(request: Request, person: Admin) -> Response:
     try:
         async with request.form(max_files=MOST_FILES, max_fields=10, max_part_size=2 * 2**20) as form:
             files: list[tuple[str, IO[bytes]]] = [
-                (one.filename, one.file) for one in form.getlist("files") if isinstance(one, UploadFile) and one.filename
+                (one.filename, one.file)
+                for one in form.getlist("files")
+                if isinstance(one, UploadFile) and one.filename
             ]
             text, task = str(form.get("text", "")).strip("\r\n"), str(form.get("task", "0"))
             if text.strip():  # cells that are copied from a spreadsheet have tabs between them
@@ -82,7 +84,11 @@ def _keep(request: Request, files: list[tuple[str, IO[bytes]]], into: int) -> Up
     """Store files. For more questions of a task they are read as its newest ones, if they have the same columns."""
     engine = request.app.state.engine
     upload = uploads.keep(engine, files, {"task": into} if into else {})
-    before = next((one.reading for one in additions(engine, into) if one.reading and one.removed is None), None) if into else None
+    before = (
+        next((one.reading for one in additions(engine, into) if one.reading and one.removed is None), None)
+        if into
+        else None
+    )
     if before:
         with suppress(UserError):  # the page says what is wrong
             upload.choose({"task": into, **upload_content.as_before(upload, before)})
@@ -120,7 +126,9 @@ async def decide(request: Request, person: Admin, token: str) -> Response:
 def _open(request: Request, token: str) -> Upload:
     upload = uploads.open_upload(request.app.state.engine, token)
     if upload is None:
-        raise HTTPException(404, "These files were used already, or have waited for more than a day. Upload them again.")
+        raise HTTPException(
+            404, "These files were used already, or have waited for more than a day. Upload them again."
+        )
     return upload
 
 
@@ -131,7 +139,9 @@ def _chosen(before: Mapping[str, Any], form: Mapping[str, str]) -> dict[str, Any
     choices |= {"kind": form["kind"]} if form.get("kind") != form.get("was-kind") else {}
     if (task := form.get("into", "")).isascii() and task.isdigit():
         choices["task"] = int(task)
-    choices |= {name: form[name] for name in ("sheet", "encoding") if name in form and form[name] != form.get(f"was-{name}")}
+    choices |= {
+        name: form[name] for name in ("sheet", "encoding") if name in form and form[name] != form.get(f"was-{name}")
+    }
     tables, shown = before.get("tables", {}), before.get("sheet", "")  # what was chosen for other sheets stays
     return {**choices, "tables": {**tables, shown: _about_table(tables.get(shown, {}), form)}}
 
@@ -200,19 +210,44 @@ def _look(request: Request, person: Person, upload: Upload, error: UserError | N
         except UserError as wrong:
             error = error or wrong
     example = example and told(example, facts_of(request))
-    work = None if example is None else _as_work(content.judged[0].kind if kind == IMPORT else kind, example, options, content, kind)
+    work = (
+        None
+        if example is None
+        else _as_work(content.judged[0].kind if kind == IMPORT else kind, example, options, content, kind)
+    )
     names = {task.name for task in all_tasks(engine) if task.removed is None}
     answers = "/generate" in request.app.state.addresses
     may_write = answers and kind != IMPORT and (into is None or into.kind == "pair")
     alone = len(_with_one_answer(request, upload, content, into, LOOKED_AT)) if may_write else 0
     return show(
-        request, "preview.html", person, 400 if error else 200, upload=upload, content=content, choices=choices, into=into, kind=kind,
-        kinds=possible, count=count, too_few=too_few, equal=equal, known=max(0, len(items) - count), there=there, item=work,
-        options=options, roles=ROLES, sheets=sheets, encodings=ENCODINGS,
+        request,
+        "preview.html",
+        person,
+        400 if error else 200,
+        upload=upload,
+        content=content,
+        choices=choices,
+        into=into,
+        kind=kind,
+        kinds=possible,
+        count=count,
+        too_few=too_few,
+        equal=equal,
+        known=max(0, len(items) - count),
+        there=there,
+        item=work,
+        options=options,
+        roles=ROLES,
+        sheets=sheets,
+        encodings=ENCODINGS,
         steps=steps_of(work.texts[0]) if work and work.kind == "steps" else [],
-        encoding=choices.get("encoding") or next(filter(None, map(guessed_encoding, upload.files)), ""), error=error, most=MOST_PEOPLE,
-        answers=answers, alone=alone, name=choices.get("name") or _free(upload.files[0].stem, names),
-    )  # fmt: skip
+        encoding=choices.get("encoding") or next(filter(None, map(guessed_encoding, upload.files)), ""),
+        error=error,
+        most=MOST_PEOPLE,
+        answers=answers,
+        alone=alone,
+        name=choices.get("name") or _free(upload.files[0].stem, names),
+    )
 
 
 def _as_work(kind: str, item: Item, options: Mapping[str, Any], content: UploadContent, chosen: str) -> Work:
@@ -220,14 +255,20 @@ def _as_work(kind: str, item: Item, options: Mapping[str, Any], content: UploadC
     texts = tuple(text for text, _ in item.responses)
     value = content.judged[0].value if chosen == IMPORT else None
     shown = tuple(range(len(texts)))
-    return Work(0, 0, kind, item.prompt, texts, shown, {**KINDS[kind].options, **options}, "", 0, judged=False, value=value)
+    return Work(
+        0, 0, kind, item.prompt, texts, shown, {**KINDS[kind].options, **options}, "", 0, judged=False, value=value
+    )
 
 
 def _free(name: str, taken: set[str]) -> str:
-    return next(free for free in (name, *(f"{name} ({number})" for number in range(2, len(taken) + 3))) if free not in taken)
+    return next(
+        free for free in (name, *(f"{name} ({number})" for number in range(2, len(taken) + 3))) if free not in taken
+    )
 
 
-def _with_one_answer(request: Request, upload: Upload, content: UploadContent, into: Task | None, most: int | None = None) -> list[Example]:
+def _with_one_answer(
+    request: Request, upload: Upload, content: UploadContent, into: Task | None, most: int | None = None
+) -> list[Example]:
     """The questions with one answer. Those of last week have a second one in the task already."""
     there = answers_in(request.app.state.engine, into.id) if into else set()
     found = upload_content.with_one_answer(upload, content, most)
@@ -256,9 +297,15 @@ def _add(request: Request, person: Person, upload: Upload) -> int:
     content = upload_content.read(upload, kind=kind, read_as=seen.get("read_as"))
     source = ", ".join(path.name for path in upload.files)
     names = {task.name: task.id for task in all_tasks(engine) if task.removed is None}
-    name = into.name if into else " ".join(choices.get("name", "").split())[:100] or _free(upload.files[0].stem, {*names})
+    name = (
+        into.name if into else " ".join(choices.get("name", "").split())[:100] or _free(upload.files[0].stem, {*names})
+    )
     if into is None and name in names:
-        raise UserError("there is a task with this name already", where=name, fix="Choose another name, or add the questions on its page.")
+        raise UserError(
+            "there is a task with this name already",
+            where=name,
+            fix="Choose another name, or add the questions on its page.",
+        )
     if not kind:
         raise UserError("no question was found", where=source, fix="Choose above which column has the questions.")
     reading = content.reading and {**content.reading, "kind": kind}
@@ -266,7 +313,9 @@ def _add(request: Request, person: Person, upload: Upload) -> int:
     if kind == IMPORT:
         add_judged(engine, name, content.judged, source, person.id, reading)
         return next(
-            task.id for task in all_tasks(engine) if task.removed is None and (task.name == name or task.name.startswith(f"{name}: "))
+            task.id
+            for task in all_tasks(engine)
+            if task.removed is None and (task.name == name or task.name.startswith(f"{name}: "))
         )
     facts = facts_of(request)
     items = [told(item, facts) for item in content.items(kind)[0]]
