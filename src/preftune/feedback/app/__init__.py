@@ -1,1 +1,1 @@
-"""The web app in which people judge responses: FastAPI, server-rendered pages, no build step and nothing loaded from elsewhere."""
+"""The annotation web app: FastAPI with server-rendered pages, no build step and no external assets."""

@@ -1,4 +1,4 @@
-"""Who is signed in, and the pages by which people join, sign in and leave."""
+"""Authentication and role checks, helpers shared by all routes, and the pages to join, sign in and sign out."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from preftune.feedback.people import Person, Role
 COOKIE = "preftune_session"
 
 joining = APIRouter()
-"""The pages that need no password."""
+"""Routes that need no password."""
 router = APIRouter()
 
 Id = Annotated[int, Path(ge=1, lt=2**31)]
-"""The number of a row in an address."""
+"""A database row id in a URL path."""
 FormText = Annotated[str, Form()]
 
 
 def signed_in(request: Request) -> Person:
-    """Who asks. Raises a 401 where nobody is signed in."""
+    """Return the signed-in user. Raises a 401 if there is none."""
     person = people.signed_in(request.app.state.engine, request.cookies.get(COOKIE, ""))
     if person is None or (request.app.state.only_judging and person.role not in people.JUDGES):
         raise HTTPException(401)
@@ -42,7 +42,7 @@ Me = Annotated[Person, Depends(signed_in)]
 
 
 def _only(roles: Sequence[Role], refusal: HTTPException) -> Any:
-    """Who asks, if they have one of these roles."""
+    """Return a dependency that gives the signed-in user, or raises `refusal` if they have none of `roles`."""
 
     def check(person: Me) -> Person:
         if person.role not in roles:
@@ -69,81 +69,96 @@ def _starter(request: Request, person: Admin) -> Person:
 
 
 Starter = Annotated[Person, Depends(_starter)]
-"""Who may start trainings and other long jobs."""
+"""A user who may start training runs and other background jobs."""
 
 
 def engine_of(request: Request) -> Engine:
-    """The project's database."""
+    """Return the project's database engine."""
     return cast(Engine, request.app.state.engine)
 
 
 def note(request: Request, person: Person, what: str, details: dict[str, Any]) -> None:
-    """Add a line to the log of what was done."""
+    """Add an entry to the project's audit log."""
     with engine_of(request).begin() as connection:
         log(connection, person.id, what, details)
 
 
 def browser_language(request: Request) -> str:
-    """The first language that the browser asks for and that the pages have."""
-    asked = request.headers.get("accept-language", "").lower().split(",")
-    return next((code for word in asked for code in LANGUAGES if word.strip().startswith(code)), "en")
+    """Return the first supported language in the Accept-Language header, or English."""
+    for accepted in request.headers.get("accept-language", "").lower().split(","):
+        for code in LANGUAGES:
+            if accepted.strip().startswith(code):
+                return code
+    return "en"
 
 
 def here(request: Request) -> str:
-    """The address of the page that somebody looks at; "/" if it cannot be opened again, as it answers a form."""
+    """Return the URL of the page that the user is on.
+
+    For a form submission, this is the referring page if it is on this site, and "/" otherwise.
+    """
     if request.method == "GET":
-        return quote(request.url.path) + (f"?{request.url.query}" if request.url.query else "")
-    came_from = urlsplit(request.headers.get("referer", ""))
-    return came_from._replace(scheme="", netloc="").geturl() or "/" if came_from.netloc == request.url.netloc else "/"
+        path = quote(request.url.path)
+        if request.url.query:
+            return f"{path}?{request.url.query}"
+        return path
+    referrer = urlsplit(request.headers.get("referer", ""))
+    if referrer.netloc != request.url.netloc:
+        return "/"
+    return referrer._replace(scheme="", netloc="").geturl() or "/"
 
 
 def on_this_site(address: str) -> str:
-    """The address, if it is one of this site; else "/": nobody is led elsewhere."""
-    return address if re.fullmatch(r"/(?![/\\])[!-~]*", address) else "/"
+    """Return `address` if it is a path on this site, otherwise "/". This prevents open redirects."""
+    if re.fullmatch(r"/(?![/\\])[!-~]*", address):
+        return address
+    return "/"
 
 
 def show(request: Request, template: str, person: Person | None, status: int = 200, /, **values: Any) -> HTMLResponse:
-    """A page in the reader's language."""
+    """Render a template in the user's language, with the context that all pages share."""
+    state = request.app.state
     language = person.language if person else browser_language(request)
     common: dict[str, Any] = {
         "person": person,
         "pages": pages_for(request, person),
         "path": request.url.path,
         "here": here(request),
+        "called": partial(choices.title, state.runs),
+        "only_judging": state.only_judging,
+        "project_title": "",
     }
-    common["called"] = partial(choices.title, request.app.state.runs)
-    common["only_judging"] = request.app.state.only_judging
-    leads = person is not None and person.role == "admin" and request.app.state.projects is not None
-    common["project_title"] = request.app.state.projects.headline(request.app.state.name) if leads else ""
+    if person is not None and person.role == "admin" and state.projects is not None:
+        common["project_title"] = state.projects.headline(state.name)
     return HTMLResponse(page(template, language, **common | values), status)
 
 
 def go(address: str) -> RedirectResponse:
-    """After a form: a new page, so that reloading it sends nothing twice."""
+    """Redirect with status 303, so that reloading the page does not submit a form twice."""
     return RedirectResponse(address, 303)
 
 
 def _welcome(request: Request, token: str, to: str = "/") -> Response:
-    answer = go(to)
-    remember(request, answer, people.with_session(engine_of(request), request.cookies.get(COOKIE, ""), token))
-    return answer
+    response = go(to)
+    remember(request, response, people.with_session(engine_of(request), request.cookies.get(COOKIE, ""), token))
+    return response
 
 
 def remember(request: Request, answer: Response, tokens: str) -> None:
-    """Let the browser keep its sessions."""
+    """Store the session tokens in the browser's cookie."""
     answer.set_cookie(
         COOKIE, tokens, max_age=int(people.LONGEST), httponly=True, samesite="lax", secure=request.app.state.secure
     )
 
 
-def _check_attempts(request: Request, *who: str) -> None:
-    if not request.app.state.sign_ins.allows(*who):
+def _check_attempts(request: Request, *limit_keys: str) -> None:
+    if not request.app.state.sign_ins.allows(*limit_keys):
         raise HTTPException(429, "Too many attempts. Wait five minutes.")
 
 
 @router.get("/sign-in")
 def ask_password(request: Request, to: str = "/") -> Response:
-    """The form to sign in. `to` is the page that somebody wanted to see; who is signed in already is led there."""
+    """Show the sign-in form. `to` is the page that was requested; a signed-in user is redirected there."""
     if people.signed_in(request.app.state.engine, request.cookies.get(COOKIE, "")) is not None:
         return go(on_this_site(to))
     return show(request, "sign_in.html", None, wrong=False, name="", to=to, left="left" in request.query_params)
@@ -151,37 +166,48 @@ def ask_password(request: Request, to: str = "/") -> Response:
 
 @router.post("/sign-in")
 def sign_in(request: Request, name: FormText = "", password: FormText = "", to: FormText = "/") -> Response:
-    """Sign in, with few wrong attempts for a name and for an address."""
+    """Sign in. Failed attempts are rate-limited by name and by client address."""
     address = request.client.host if request.client else ""
-    who = f"name {name.lower()}", f"address {address}"
-    _check_attempts(request, *who)
+    limit_keys = (f"name {name.lower()}", f"address {address}")
+    _check_attempts(request, *limit_keys)
     token = people.sign_in(request.app.state.engine, name, password[:1000])
     if token is None:
         return show(request, "sign_in.html", None, 403, wrong=True, name=name, to=to, left=False)
-    request.app.state.sign_ins.forgive(*who)
+    request.app.state.sign_ins.forgive(*limit_keys)
     return _welcome(request, token, on_this_site(to))
 
 
 @router.post("/sign-out")
 def sign_out(request: Request) -> Response:
-    """End the session. Those in other projects go on."""
-    engine, tokens = engine_of(request), request.cookies.get(COOKIE, "")
-    answer = go("/sign-in?left=1")
-    if others := people.with_session(engine, tokens):
-        remember(request, answer, others)
+    """End the session in this project. Sessions in other projects stay valid."""
+    engine = engine_of(request)
+    tokens = request.cookies.get(COOKIE, "")
+    response = go("/sign-in?left=1")
+    other_sessions = people.with_session(engine, tokens)
+    if other_sessions:
+        remember(request, response, other_sessions)
     else:
-        answer.delete_cookie(COOKIE)
+        response.delete_cookie(COOKIE)
     people.sign_out(engine, tokens)
-    return answer
+    return response
 
 
 OUTSIDE_IDS = ("PROLIFIC_PID", "workerId", "participant")
-"""What crowd platforms call a person in the address of an open link."""
+"""Query parameters in which crowdsourcing platforms pass a worker's id to an open link."""
+
+
+def _find_crowd_id(request: Request) -> str:
+    """Return the worker id that a crowdsourcing platform put in the URL, or an empty string."""
+    for parameter in OUTSIDE_IDS:
+        value = request.query_params.get(parameter, "")
+        if value and "{{" not in value:  # a platform's preview leaves the placeholder unfilled
+            return value
+    return ""
 
 
 @joining.get("/join/{token}")
 def ask_name(request: Request, token: str) -> Response:
-    """The form behind an invitation or an open link."""
+    """Show the form of an invitation or an open link."""
     engine = request.app.state.engine
     person = people.signed_in(engine, request.cookies.get(COOKIE, ""))
     invitation = people.invitation(engine, token)
@@ -192,10 +218,7 @@ def ask_name(request: Request, token: str) -> Response:
         return show(request, "join_used.html", None, 404, signed_in=person)
     if person is not None and links.joined_by(engine, person.id) == link.id:
         return go("/")
-    ids = (request.query_params.get(one, "") for one in OUTSIDE_IDS)
-    outside_id = next(
-        (one for one in ids if one and "{{" not in one), ""
-    )  # a platform's preview leaves its own mark for the id
+    outside_id = _find_crowd_id(request)
     links.check_open(engine, token, outside_id)
     return _ask_name(request, "join_open.html", token, link=link, outside_id=outside_id, name="")
 
@@ -211,7 +234,8 @@ def join(
     request: Request, token: str, name: FormText = "", password: FormText = "", outside_id: FormText = ""
 ) -> Response:
     """Accept an invitation, or join by an open link."""
-    engine, language = request.app.state.engine, browser_language(request)
+    engine = request.app.state.engine
+    language = browser_language(request)
     link = links.offer(engine, token)
     try:
         if link is not None:
@@ -229,7 +253,7 @@ def join(
 
 @router.get("/account")
 def account(request: Request, person: Me, changed: bool = False) -> Response:
-    """One's own account."""
+    """Show the user's account page."""
     has_password = people.has_password(request.app.state.engine, person.id)
     return show(
         request, "account.html", person, has_password=has_password, shortest=people.SHORTEST_PASSWORD, changed=changed
@@ -238,18 +262,20 @@ def account(request: Request, person: Me, changed: bool = False) -> Response:
 
 @router.post("/account/password")
 def change_password(request: Request, person: Me, old: FormText = "", new: FormText = "") -> Response:
-    """Choose a new password."""
-    _check_attempts(request, who := f"password {person.id}")
-    engine, projects = engine_of(request), request.app.state.projects
+    """Change the user's password."""
+    limit_key = f"password {person.id}"
+    _check_attempts(request, limit_key)
+    engine = engine_of(request)
+    projects = request.app.state.projects
     others = projects.others(engine) if projects is not None else ()
     people.change_password(engine, person.id, old[:1000], new[:1000], request.cookies.get(COOKIE, ""), others)
-    request.app.state.sign_ins.forgive(who)
+    request.app.state.sign_ins.forgive(limit_key)
     return go("/account?changed=1")
 
 
 @joining.post("/language")
 def choose_language(request: Request, person: Me, language: FormText = "", to: FormText = "/") -> Response:
-    """Remember a language, and show the same page in it."""
+    """Save the user's language and reload the page in it."""
     if language in LANGUAGES:
         people.set_language(request.app.state.engine, person.id, language)
     return go(on_this_site(to))

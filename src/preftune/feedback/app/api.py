@@ -1,4 +1,4 @@
-"""The HTTP API: what a program can do with a token. `docs/reference/http-api.md` describes it."""
+"""The HTTP API, authenticated by bearer token. See `docs/reference/http-api.md`."""
 
 from __future__ import annotations
 
@@ -31,18 +31,19 @@ from preftune.feedback.tasks import extend, items_of, together
 
 router = APIRouter(prefix=API.rstrip("/"))
 MOST_LINES = 10_000
-"""Judgements in one answer."""
 JSON_LINES = "application/jsonl"
 SOURCE = "HTTP API"
-"""Where items are from, as the page of their task says it."""
+"""The source that a task's page shows for items added through the API."""
 ENDINGS = {b"[": ".json", b"{": ".jsonl", b"P": ".xlsx"}
-"""The kind of a file by its first character; any other is a CSV table."""
+"""File type by the first byte of the request body. Anything else is read as CSV."""
 
 
 def _program(request: Request) -> Person:
-    """As whom a program asks."""
+    """Return the user of the request's bearer token, and apply the token's rate limit."""
     scheme, _, token = request.headers.get("authorization", "").partition(" ")
-    person = people.user_of_token(engine_of(request), token.strip()) if scheme.lower() == "bearer" else None
+    if scheme.lower() != "bearer":
+        raise HTTPException(401)
+    person = people.user_of_token(engine_of(request), token.strip())
     if person is None:
         raise HTTPException(401)
     if not request.app.state.api_requests.allows(people.hashed(token.strip())):
@@ -54,7 +55,7 @@ Program = Annotated[Person, Depends(_program)]
 
 
 class NewTask(BaseModel):
-    """A task to be made."""
+    """The request body that creates a task."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -67,13 +68,13 @@ class NewTask(BaseModel):
 
 @router.get("/tasks")
 def list_tasks(request: Request, program: Program) -> JSONResponse:
-    """Every task with its progress."""
+    """List all tasks with their progress."""
     return JSONResponse(list(_tasks(engine_of(request))))
 
 
 @router.post("/tasks")
 def make_task(request: Request, program: Program, task: NewTask) -> JSONResponse:
-    """Make a task; one that exists gets the settings that are given."""
+    """Create a task, or apply the given settings to an existing one."""
     engine = engine_of(request)
     is_new = task.name not in task_names(engine).values()
     extend(
@@ -86,7 +87,8 @@ def make_task(request: Request, program: Program, task: NewTask) -> JSONResponse
         guideline=task.guideline,
         by=program.id,
     )
-    return JSONResponse(next(one for one in _tasks(engine) if one["name"] == task.name), 201 if is_new else 200)
+    description = next(row for row in _tasks(engine) if row["name"] == task.name)
+    return JSONResponse(description, 201 if is_new else 200)
 
 
 @router.post("/tasks/{task}/items")
@@ -103,12 +105,11 @@ def list_judgements(
     limit: Annotated[int, Query(ge=1, le=MOST_LINES)] = 1000,
     task: int | None = None,
 ) -> Response:
-    """Judgements behind the one with the id `since`, as JSON lines."""
+    """List the annotations with an id greater than `since`, as JSON Lines."""
     if task is not None:
         _task(request, task)
-    lines = (
-        json.dumps(one, ensure_ascii=False) + "\n" for one in judgements_after(engine_of(request), since, limit, task)
-    )
+    annotations = judgements_after(engine_of(request), since, limit, task)
+    lines = (json.dumps(annotation, ensure_ascii=False) + "\n" for annotation in annotations)
     return Response("".join(lines), media_type=JSON_LINES)
 
 
@@ -122,20 +123,17 @@ def list_records(
     own_answers: bool = False,
     newest_guideline: bool = False,
 ) -> Response:
-    """Training records, as `preftune feedback export` writes them."""
-    records, _ = records_of(
-        engine_of(request),
-        None if task is None else _task(request, task)["name"],
-        aggregate,
-        own_answers,
-        newest_guideline,
-    )
+    """Return training records in the format of `preftune feedback export`."""
+    task_name = None
+    if task is not None:
+        task_name = _task(request, task)["name"]
+    records, _ = records_of(engine_of(request), task_name, aggregate, own_answers, newest_guideline)
     return Response(as_file(records, to) if records else "", media_type=JSON_LINES)
 
 
 @router.get("/pictures/{name}.webp")
 def get_picture(request: Request, program: Program, name: str) -> Response:
-    """A picture that records and judgements name."""
+    """Return an image that a record or an annotation refers to."""
     content = content_of(engine_of(request), name)
     if content is None:
         raise HTTPException(404, "There is no such picture.")
@@ -143,12 +141,12 @@ def get_picture(request: Request, program: Program, name: str) -> Response:
 
 
 def error(status: int, what: str, where: str = "", fix: str = "") -> JSONResponse:
-    """How the API says that something went wrong."""
+    """Return an error in the API's JSON format."""
     return JSONResponse({"what": what, "where": where, "fix": fix}, status)
 
 
 def no_token() -> JSONResponse:
-    """The answer to a request without a valid token."""
+    """Return the 401 response to a request without a valid token."""
     return error(
         401,
         "the token is missing, or was revoked",
@@ -158,7 +156,7 @@ def no_token() -> JSONResponse:
 
 
 def misread(problem: RequestValidationError) -> JSONResponse:
-    """What of a request is wrong."""
+    """Return a 422 response that describes the first validation error."""
     first = problem.errors()[0]
     return error(
         422, first["msg"], ".".join(map(str, first["loc"][1:])), "docs/reference/http-api.md lists what can be sent."
@@ -166,16 +164,16 @@ def misread(problem: RequestValidationError) -> JSONResponse:
 
 
 def _tasks(engine: Engine) -> Iterator[dict[str, Any]]:
-    for one in task_progress(engine):
-        counts = {"items": one.items, "overlap": one.overlap, "judgements": one.done, "needed": one.needed}
-        yield {"id": one.id, "name": one.name, "kind": one.kind, **counts}
+    for task in task_progress(engine):
+        counts = {"items": task.items, "overlap": task.overlap, "judgements": task.done, "needed": task.needed}
+        yield {"id": task.id, "name": task.name, "kind": task.kind, **counts}
 
 
-def _task(request: Request, task: int) -> dict[str, Any]:
-    found = next((one for one in _tasks(engine_of(request)) if one["id"] == task), None)
-    if found is None:
-        raise HTTPException(404, "There is no such task.")
-    return found
+def _task(request: Request, task_id: int) -> dict[str, Any]:
+    for task in _tasks(engine_of(request)):
+        if task["id"] == task_id:
+            return task
+    raise HTTPException(404, "There is no such task.")
 
 
 def _add(request: Request, task: dict[str, Any], body: bytes, program: Person) -> JSONResponse:
@@ -183,23 +181,25 @@ def _add(request: Request, task: dict[str, Any], body: bytes, program: Person) -
     from preftune.data.formats.files import sources
     from preftune.feedback import pictures
 
-    engine, facts = engine_of(request), facts_of(request)
+    engine = engine_of(request)
+    facts = facts_of(request)
     read = formats.read_prompts if task["kind"] == "write" else formats.read
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / f"body{ENDINGS.get(body.lstrip()[:1], '.csv')}"
         file.write_bytes(body)
         try:
-            (source,), ready = sources(file), Path(folder) / "ready"
-            rows, unseen = pictures.read(
-                source.rows(), lambda name: None, ready
-            )  # a program sends pictures as `data:` addresses
+            (source,) = sources(file)
+            ready = Path(folder) / "ready"
+            # API clients send images as `data:` URLs, so no name resolves to a file.
+            rows, unseen = pictures.read(source.rows(), lambda name: None, ready)
             data = pictures.without_unseen(read(source._replace(rows=lambda: iter(rows)), images="named"), unseen)
             pictures.store(engine, ready)
-        except UserError as problem:  # the file's place on the server is nobody's business
-            short = lambda text: text.replace(f"{folder}/", "")
-            raise UserError(short(problem.what), where=short(problem.where), fix=short(problem.fix)) from None
-    new = (told(item, facts) for item in items_of(together(data.examples, task["kind"]), task["kind"]))
-    added = extend(engine, task["name"], task["kind"], new, source=SOURCE, by=program.id)
+        except UserError as problem:  # do not reveal paths on the server
+            what, where, fix = (text.replace(f"{folder}/", "") for text in (problem.what, problem.where, problem.fix))
+            raise UserError(what, where=where, fix=fix) from None
+    new_items = (told(item, facts) for item in items_of(together(data.examples, task["kind"]), task["kind"]))
+    added = extend(engine, task["name"], task["kind"], new_items, source=SOURCE, by=program.id)
     left_out = {formats.REASONS[reason].meaning: count for reason, count in data.dropped_by_reason().items()}
-    left_out |= {"all answers are equal": added.equal} if added.equal else {}
+    if added.equal:
+        left_out["all answers are equal"] = added.equal
     return JSONResponse({"added": added.new, "known": added.known, "left_out": left_out}, 201)

@@ -1,4 +1,4 @@
-"""The app of a project: its pages, and what goes for all of them."""
+"""The FastAPI application factory: shared state, routes and error pages."""
 
 from __future__ import annotations
 
@@ -65,45 +65,69 @@ def create_app(
     projects: Projects | None = None,
     name: str = "",
 ) -> FastAPI:
-    """The app of a project.
+    """Create the web app of one project.
 
-    `secure` is for HTTPS: the session's cookie is then never sent without it. `speakers` are models to chat with, by name.
-    `runs` is the folder of trainings and other long jobs. Without `may_train` no page starts any.
-    `command` is what starts the app again; pages name it to who wants to start it in another way.
-    `port` is for an app that only this machine can reach: the page People can then let others in the network judge, at the same port.
-    `only_judging` makes the app that they get: it has the pages to judge, and nothing else.
-    `projects` are those among which it is the one of this `name`; see `create_apps`.
+    Args:
+        engine: The project's database.
+        secure: Whether the app is served over HTTPS. The session cookie is then never sent without it.
+        speakers: Models to chat with, by name.
+        runs: The folder of training runs and other background jobs.
+        may_train: Whether pages can start jobs.
+        command: The command that starts the app. Pages show it when they suggest other options.
+        port: Set for an app that listens on localhost only. The People page can then let others on the local network
+            annotate, on the same port.
+        only_judging: Create the restricted app for the local network, which has only the annotation pages.
+        projects: All projects of the server; see `create_apps`.
+        name: This project's name in `projects`.
     """
     app = FastAPI(title="Preftune", docs_url=None, redoc_url=None, openapi_url=None)
     app.add_middleware(Guard)
     app.mount("/static", Assets(), name="static")
     state: Any = app.state
-    state.engine, state.secret, state.secure = engine, secret_key(engine), secure
-    state.sign_ins, state.speakers = RateLimit(10, 300), speakers or {}
-    state.runs, state.training, state.estimates, state.command = runs, may_train, Estimates(), command
-    state.api_requests, state.only_judging, state.queue = RateLimit(600, 60), only_judging, team.Queue()
-    state.network, state.projects, state.name = (
-        None,
-        projects if projects is not None and not projects.alone else None,
-        name,
-    )
+    state.engine = engine
+    state.secret = secret_key(engine)
+    state.secure = secure
+    state.sign_ins = RateLimit(10, 300)
+    state.speakers = speakers or {}
+    state.runs = runs
+    state.training = may_train
+    state.estimates = Estimates()
+    state.command = command
+    state.api_requests = RateLimit(600, 60)
+    state.only_judging = only_judging
+    state.queue = team.Queue()
+    state.name = name
+    state.projects = None
+    if projects is not None and not projects.alone:
+        state.projects = projects
+    state.network = None
     if port is not None:
         judging = create_app(engine, speakers=speakers, runs=runs, may_train=False, only_judging=True)
-        listener = projects.listener if projects is not None else Listener(port)
-        state.network = Network(engine, judging, listener, *(projects.names_of(name) if projects is not None else ()))
+        if projects is None:
+            state.network = Network(engine, judging, Listener(port))
+        else:
+            state.network = Network(engine, judging, projects.listener, *projects.names_of(name))
+    _add_routes(app, only_judging, may_train)
+    _add_error_handlers(app, engine, only_judging)
+    return app
+
+
+def _add_routes(app: FastAPI, only_judging: bool, may_train: bool) -> None:
     parts = [judge, chat]
     if not only_judging:
         parts += [accounts, people_pages, api, project, items, results, training_runs]
         parts += [project_list, compare, take, team, try_model, generate, upload, facts, questions, tasks]
-        parts += [training] if may_train else []
-    routes = [
-        *accounts.joining.routes,
-        *results.open_router.routes,
-        *team.open_router.routes,
-        *(route for part in parts for route in part.router.routes),
-    ]
-    app.router.routes.extend(routes)  # as they are: `include_router` makes each one anew
-    state.addresses = {getattr(route, "path", "") for route in routes}
+        if may_train:
+            parts.append(training)
+    routes = [*accounts.joining.routes, *results.open_router.routes, *team.open_router.routes]
+    for part in parts:
+        routes.extend(part.router.routes)
+    app.router.routes.extend(routes)  # `include_router` would rebuild every route
+    app.state.addresses = {getattr(route, "path", "") for route in routes}
+
+
+def _add_error_handlers(app: FastAPI, engine: Engine, only_judging: bool) -> None:
+    """Answer errors with a message page, or with JSON on API routes."""
 
     def explain(request: Request, status: int, message: str, fix: str = "", where: str = "") -> Response:
         if request.url.path.startswith(API):
@@ -113,53 +137,53 @@ def create_app(
         return show(request, "message.html", person, status, message=message, fix=fix, back=back)
 
     @app.exception_handler(UserError)
-    def mistaken(request: Request, error: UserError) -> Response:
+    def handle_user_error(request: Request, error: UserError) -> Response:
         return explain(request, 400, error.what, error.fix, error.where)
 
     @app.exception_handler(HTTPException)
-    def refused(request: Request, error: HTTPException) -> Response:
-        if error.status_code == 401 and only_judging:
-            return show(request, "join_used.html", None, 401, signed_in=None)
+    def handle_http_error(request: Request, error: HTTPException) -> Response:
         if error.status_code == 401:
-            return (
-                api.no_token()
-                if request.url.path.startswith(API)
-                else go(f"/sign-in?{urlencode({'to': here(request)})}")
-            )
-        return explain(
-            request, error.status_code, NO_PAGE if error.detail in ("Not Found", "Method Not Allowed") else error.detail
-        )
+            return _ask_for_authentication(request, only_judging)
+        if error.detail in ("Not Found", "Method Not Allowed"):
+            return explain(request, error.status_code, NO_PAGE)
+        return explain(request, error.status_code, error.detail)
 
     @app.exception_handler(Exception)
-    def failed(request: Request, error: Exception) -> Response:
+    def handle_unexpected_error(request: Request, error: Exception) -> Response:
         if getattr(error, "errno", None) == errno.ENOSPC or "disk is full" in str(error):
-            answer = explain(
+            response = explain(
                 request, 507, "The server's disk is full, so this was not saved.", "Tell whoever runs the project."
             )
         else:
-            answer = explain(
+            response = explain(
                 request,
                 500,
                 "Something broke in the app, so this may not be saved.",
                 "Try again, or tell whoever runs the project.",
             )
-        answer.headers.update(HEADERS)  # it does not pass the guard
-        return answer
+        response.headers.update(HEADERS)  # this handler runs outside the security middleware
+        return response
 
     @app.exception_handler(RequestValidationError)
-    def misread(request: Request, error: RequestValidationError) -> Response:
+    def handle_validation_error(request: Request, error: RequestValidationError) -> Response:
         if request.url.path.startswith(API):
             return api.misread(error)
         return explain(request, 404, NO_PAGE)
 
-    return app
+
+def _ask_for_authentication(request: Request, only_judging: bool) -> Response:
+    if only_judging:
+        return show(request, "join_used.html", None, 401, signed_in=None)
+    if request.url.path.startswith(API):
+        return api.no_token()
+    return go(f"/sign-in?{urlencode({'to': here(request)})}")
 
 
 def create_apps(engine: Engine, *, runs: Path = Path("runs"), port: int | None = None, **settings: Any) -> Projects:
-    """The app of a project together with those of the others in its folder. The settings are those of `create_app`."""
+    """Create an app that serves a project and the others in its folder. `settings` are passed to `create_app`."""
 
-    def make(engine: Engine, own_runs: Path | None, name: str) -> FastAPI:
-        return create_app(engine, runs=own_runs or runs, port=port, projects=projects, name=name, **settings)
+    def create_project_app(engine: Engine, project_runs: Path | None, name: str) -> FastAPI:
+        return create_app(engine, runs=project_runs or runs, port=port, projects=projects, name=name, **settings)
 
-    projects = Projects(engine, make, port)
+    projects = Projects(engine, create_project_app, port)
     return projects

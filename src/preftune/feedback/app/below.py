@@ -1,4 +1,4 @@
-"""An app that answers below a path, and need not know it."""
+"""Serve an ASGI app under a URL prefix without the app knowing about it."""
 
 from __future__ import annotations
 
@@ -9,43 +9,51 @@ from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 PROJECTS = "/projects/"
-"""Where the addresses of all projects begin but one."""
+"""The URL prefix of every project except the default one."""
 _ADDRESS = re.compile(rb'(\s(?:href|src|action|data-at|data-after)=")/(?!/)')
-"""An address in a page. Texts of users cannot be taken for one: a quotation mark in them is written in another way."""
+"""A root-relative URL in an HTML attribute. User text cannot match, because its quotation marks are escaped."""
 
 
 def project_in(path: str) -> str:
-    """The name of the project to which an address belongs; empty for those of the one that needs no name."""
-    return path.removeprefix(PROJECTS).partition("/")[0] if path.startswith(PROJECTS) else ""
+    """Return the name of the project that a URL path belongs to. The default project has an empty name."""
+    if not path.startswith(PROJECTS):
+        return ""
+    return path.removeprefix(PROJECTS).partition("/")[0]
 
 
 async def answer_below(at: str, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-    """Let the app answer a request to an address that begins with `at`. It sees the rest, and its own addresses get the beginning."""
+    """Let `app` handle a request whose path starts with `at`.
+
+    The prefix is removed from the request, and added to redirects and to the URLs in HTML responses.
+    """
     if not at:
         await app(scope, receive, send)
         return
-    begin, start, page = quote(at), dict[str, object](), bytearray()
+    prefix = quote(at)
+    deferred_start: dict[str, object] = {}  # held back until the length of the rewritten HTML is known
+    page = bytearray()
     headers = MutableHeaders(raw=list(scope["headers"]))
-    if (came_from := urlsplit(headers.get("referer", ""))).path.startswith(f"{begin}/"):
-        headers["referer"] = came_from._replace(path=came_from.path.removeprefix(begin)).geturl()
+    referrer = urlsplit(headers.get("referer", ""))
+    if referrer.path.startswith(f"{prefix}/"):
+        headers["referer"] = referrer._replace(path=referrer.path.removeprefix(prefix)).geturl()
     path = scope["path"].removeprefix(at) or "/"
-    inner = {**scope, "path": path, "raw_path": quote(path).encode(), "app_root_path": begin, "headers": headers.raw}
+    inner = {**scope, "path": path, "raw_path": quote(path).encode(), "app_root_path": prefix, "headers": headers.raw}
 
-    async def answer(message: Message) -> None:
+    async def send_with_prefix(message: Message) -> None:
         if message["type"] == "http.response.start":
             headers = MutableHeaders(scope=message)
             if re.match("/(?!/)", headers.get("location", "")):
-                headers["location"] = begin + headers["location"]
+                headers["location"] = prefix + headers["location"]
             if headers.get("content-type", "").startswith("text/html"):
-                start.update(message)
+                deferred_start.update(message)
                 return
-        elif start:
+        elif deferred_start:
             page.extend(message.get("body", b""))
             if message.get("more_body"):
                 return
-            message["body"] = _ADDRESS.sub(rb"\g<1>" + begin.encode() + b"/", bytes(page))
-            MutableHeaders(scope=start)["content-length"] = str(len(message["body"]))
-            await send(start)
+            message["body"] = _ADDRESS.sub(rb"\g<1>" + prefix.encode() + b"/", bytes(page))
+            MutableHeaders(scope=deferred_start)["content-length"] = str(len(message["body"]))
+            await send(deferred_start)
         await send(message)
 
-    await app(inner, receive, answer)
+    await app(inner, receive, send_with_prefix)

@@ -1,4 +1,4 @@
-"""A text that people have read before, with its new lines marked."""
+"""Highlight the lines of a Markdown text that are new since an earlier version."""
 
 from __future__ import annotations
 
@@ -14,17 +14,23 @@ _LINE = re.compile(f"^({_BLOCK})(.*?)({_BLOCK})$")
 
 
 def changed(text: str, before: str | None) -> Markup:
-    """Markdown as HTML. The lines that did not stand in the text `before` are marked; none where there was no text."""
+    """Render Markdown as HTML and mark the lines that are not in `before`. Nothing is marked if `before` is empty."""
     if before in (None, "", text):
         return markdown(text)
-    old = set(map(_words, markdown(before).splitlines()))
-    return Markup(
-        "\n".join(line if _words(line) in old else _LINE.sub(_mark, line) for line in markdown(text).splitlines())
-    )
+    old_lines = set(map(_words, markdown(before).splitlines()))
+    lines = []
+    for line in markdown(text).splitlines():
+        if _words(line) in old_lines:
+            lines.append(line)
+        else:
+            lines.append(_LINE.sub(_mark, line))
+    return Markup("\n".join(lines))
 
 
 def _mark(line: re.Match[str]) -> str:
-    return f"{line[1]}<mark>{line[2]}</mark>{line[3]}" if line[2] else line[0]
+    if not line[2]:
+        return line[0]
+    return f"{line[1]}<mark>{line[2]}</mark>{line[3]}"
 
 
 def _words(line: str) -> str:

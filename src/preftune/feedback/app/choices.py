@@ -1,4 +1,4 @@
-"""The models that an administrator can choose: the small one, those of earlier runs, and any other by its name."""
+"""Model selection in forms: the small default model, the models of earlier runs, or any model by name."""
 
 from __future__ import annotations
 
@@ -21,25 +21,34 @@ _VARIABLE = re.compile(r"[A-Za-z_]\w{0,99}", re.ASCII)
 
 
 def trained(runs: Path, kind: str = "answers") -> dict[str, Entry]:
-    """Finished runs that made a model of this kind, as `kind_of` says it, by name; the newest first."""
-    return {one.name: one for one in entries(runs) if one.state == "finished" and kind_of(one.folder) == kind}
+    """Return the finished runs with a model of this kind (see `detect_model_kind`), by name, newest first."""
+    return {run.name: run for run in entries(runs) if run.state == "finished" and kind_of(run.folder) == kind}
 
 
 def offered(runs: Path) -> dict[str, str]:
-    """The models among which a form lets one choose, with what they are called."""
-    return {SMALL: SMALL} | {name: one.title for name, one in trained(runs).items()}
+    """Return the models that a form offers, mapped to their titles."""
+    return {SMALL: SMALL} | {name: run.title for name, run in trained(runs).items()}
 
 
 def title(runs: Path, name: str) -> str:
-    """What people call a model. Those of runs are stored by their folders, as `model-1` or `runs/model-1/final`; others keep their name."""
+    """Return the display name of a model.
+
+    The model of a run is stored by its folder, as `model-1` or `runs/model-1/final`. Other models keep their name.
+    """
+    relative_path = f"/{name}".rpartition(f"/{runs.name}/")[2]
+    run_name = relative_path.removeprefix("/").removesuffix(f"/{FINAL}")
     try:
-        return entry(runs, f"/{name}".rpartition(f"/{runs.name}/")[2].removeprefix("/").removesuffix(f"/{FINAL}")).title
+        return entry(runs, run_name).title
     except UserError:
         return name
 
 
 def kind_of(folder: Path) -> str:
-    """What the model of a run does: it `answers`, it `scores` answers, or it `draws` pictures; empty without a model."""
+    """Return the kind of a run's model.
+
+    This is `answers` for a language model, `scores` for a reward model, `draws` for a diffusion model, and an empty
+    string if there is no model.
+    """
     if (folder / FINAL / "model_index.json").is_file():
         return "draws"
     config = folder / FINAL / "config.json"
@@ -48,24 +57,27 @@ def kind_of(folder: Path) -> str:
     names = json.loads(config.read_text(encoding="utf-8")).get("architectures") or []
     if any("SequenceClassification" in name for name in names):
         return "scores"
-    return "answers" if any("CausalLM" in name or "ConditionalGeneration" in name for name in names) else ""
+    if any("CausalLM" in name or "ConditionalGeneration" in name for name in names):
+        return "answers"
+    return ""
 
 
 def run_folder(runs: Path, name: str) -> tuple[Path, RunManifest]:
-    """The folder and the manifest of a run with a model, by its name. Nothing outside the folder of the runs can be named."""
+    """Return the folder and manifest of a run that has a model. `name` cannot refer to anything outside `runs`."""
     try:
-        one = entry(runs, name)
+        run_entry = entry(runs, name)
     except UserError:
         raise HTTPException(404, "There is no such run.") from None
-    if one.run is None or one.model is None:
+    if run_entry.run is None or run_entry.model is None:
         raise HTTPException(404, "This run has not made a model yet.")
-    return runs / one.name, one.run
+    return runs / run_entry.name, run_entry.run
 
 
 def new_folder(runs: Path, title: str) -> Path:
-    """A new folder for a run or another job, named by its title."""
+    """Create a folder for a run or another job, named after its title and numbered if that name is taken."""
     name = re.sub(r"[^\w.-]+", "-", title.strip()[:60].lower()).strip(".-") or "model"
-    number, folder = 1, runs / name
+    number = 1
+    folder = runs / name
     while True:
         try:
             folder.mkdir(parents=True)
@@ -76,33 +88,38 @@ def new_folder(runs: Path, title: str) -> Path:
 
 
 def folder_beside(runs: Path, run: str, work: str) -> Path:
-    """Where a job about a run lies: its model is `compared` or `exported`. It is deleted with the run."""
+    """Return the folder of a job on a run's model. `work` is `compared` or `exported`. It is deleted with the run."""
     return runs / f"{work}-{run.replace('/', '-')}"
 
 
 def chosen_model(runs: Path, form: Mapping[str, str], number: int) -> str:
-    """The model that a form names in `model1`, `other1` and `key1`, as commands take it; empty if it names none.
+    """Return the model that the fields `modelN`, `otherN` and `keyN` select, as a command argument, or an empty string.
 
-    Raises UserError for one that cannot be there, before anything begins.
+    Raises UserError for a model that cannot exist, so that no job is started for it.
     """
     choice, other, variable = (form.get(f"{name}{number}", "").strip() for name in ("model", "other", "key"))
+    if not choice:
+        return ""
     if choice == SMALL:
         return SMALL
-    if choice and choice != "other":
-        folder, _ = run_folder(runs, choice)
-        return str(folder / FINAL)
-    return named_model(other, variable) if choice else ""
+    if choice == "other":
+        return named_model(other, variable)
+    folder, _ = run_folder(runs, choice)
+    return str(folder / FINAL)
 
 
 def named_model(word: str, variable: str = "") -> str:
-    """A folder, a Hub id or an address, as somebody wrote it, checked as far as that goes without loading it."""
+    """Validate a folder, Hub id or endpoint URL without loading the model, and return it as a command argument."""
     if not word:
         raise UserError(
             "no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub."
         )
     if "://" in word:
         if variable and not _VARIABLE.fullmatch(variable):
-            fix = "Put the key into an environment variable before you start Preftune, and write the name of the variable here."
+            fix = (
+                "Put the key into an environment variable before you start Preftune, "
+                "and write the name of the variable here."
+            )
             raise UserError("this is not the name of an environment variable", fix=fix)
         if variable and variable not in os.environ:
             raise UserError(
@@ -110,9 +127,9 @@ def named_model(word: str, variable: str = "") -> str:
                 where=variable,
                 fix="Set it, and start Preftune again.",
             )
-        full = f"{word.partition(',')[0]},{variable}" if variable else word
-        address(full, "the address")
-        return full
+        endpoint = f"{word.partition(',')[0]},{variable}" if variable else word
+        address(endpoint, "the address")
+        return endpoint
     if not Path(word).expanduser().exists() and not re.fullmatch(r"[\w.-]+/[\w.-]+", word, re.ASCII):
         raise UserError(
             "there is no such model", where=word, fix="Write a folder, or owner/name of the Hugging Face Hub."

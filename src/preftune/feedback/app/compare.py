@@ -1,4 +1,4 @@
-"""Did a trained model get better? Its answers beside those of the model before, and who says which are better."""
+"""Side-by-side evaluation of a model before and after training, with win rates from people or a reward model."""
 
 from __future__ import annotations
 
@@ -41,132 +41,150 @@ from preftune.text import is_chinese
 router = APIRouter(prefix="/compare")
 
 QUESTIONS = (20, 50, 100, 300)
-"""How many questions the models can be asked."""
+"""The numbers of questions that the form offers."""
 SHOWN = 50
-"""Questions on a page."""
 EARLIER = "earlier"
-"""The folder with the answers to questions that were asked before, in that of the comparison."""
-BAD, FEW = 0.1, 3
-"""Both answers are often bad where this share of the comparisons says so, and so many at least."""
+"""The subfolder of a comparison that keeps the answers from previous rounds."""
+BAD = 0.1
+FEW = 3
+"""The page warns if "both are bad" votes reach both the share above and this count."""
 FILTERS = ("all", "better", "worse", "tie", "bad", "invented", "changed", "longer", "shorter")
 
 
 @dataclass(frozen=True)
 class Opinion:
-    """What people say who compared the answers, or a reward model that learned from them: how often each was said, and what follows."""
+    """The wins, ties and losses according to annotators or to a reward model, and the resulting verdict."""
 
     by: str
-    """people or model."""
+    """`people` or `model`."""
     verdict: Verdict
     better: int
-    """How often the new answer was called better."""
+    """How often the new answer was preferred."""
     tied: int
     worse: int
     both_bad: int = 0
     trusted: bool = True
-    """False for a model that is not shown to know what people prefer."""
+    """False for a reward model whose held-out accuracy is not significantly above chance."""
 
     @property
     def count(self) -> int:
-        """All comparisons."""
+        """The total number of comparisons."""
         return self.better + self.tied + self.worse + self.both_bad
 
     @property
     def sentence(self) -> str:
-        """What they say, for everybody."""
+        """The verdict in plain words."""
         return got_better(self.verdict, self.by)
 
     @property
     def mostly_bad(self) -> bool:
-        """Whether both answers were called bad so often that it matters more than which one was preferred."""
+        """Whether "both are bad" is so frequent that it matters more than the win rate."""
         return self.both_bad >= max(FEW, BAD * self.count)
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """The answers of both models, and what was said of them."""
+    """The answers of both models and the preferences between them."""
 
     found: SideBySide
     voted: Votes | None
     told: Mapping[str, float]
-    """What a reward model said."""
+    """The reward model's outcome for each question."""
     opinions: Sequence[Opinion]
     new: int = 0
-    """Questions with different answers that nobody is asked about yet."""
+    """The number of questions with differing answers that are not in the annotation task yet."""
 
     @property
     def verdict(self) -> Opinion | None:
-        """The opinion that counts."""
-        return next((one for one in self.opinions if one.trusted), None)
+        """The first trusted opinion, which decides the comparison."""
+        return next((opinion for opinion in self.opinions if opinion.trusted), None)
 
     @property
     def sentence(self) -> str:
-        """Whether the model got better."""
-        return self.verdict.sentence if self.verdict else t("Nobody has compared the answers yet.")
+        """A sentence that says whether the model improved."""
+        if self.verdict:
+            return self.verdict.sentence
+        return t("Nobody has compared the answers yet.")
 
     @property
     def warning(self) -> str:
-        """What matters more than which answers are preferred; empty where nothing does."""
-        said = self.verdict
-        if count := broken(self.found):
+        """A problem that matters more than the win rate, or an empty string."""
+        opinion = self.verdict
+        count = broken(self.found)
+        if count:
             return t("{n} of {all} new answers are empty or repeat themselves.", n=count, all=len(self.found.asked))
-        if said and said.mostly_bad and said.verdict.state != "worse":
-            return t("In {n} of {all} comparisons, people called both answers bad.", n=said.both_bad, all=said.count)
+        if opinion and opinion.mostly_bad and opinion.verdict.state != "worse":
+            return t(
+                "In {n} of {all} comparisons, people called both answers bad.", n=opinion.both_bad, all=opinion.count
+            )
         return ""
 
     def said(self, one: Asked) -> str:
-        """better, worse, tie or bad (both of them) by the votes of people, or where nobody voted by the reward model; empty where neither
-        said anything.
+        """Return `better`, `worse`, `tie` or `bad` (both answers) for a question, or an empty string if it is unjudged.
+
+        Human votes decide. The reward model is used only for questions without votes.
         """
-        votes_on_it = self.voted.by_question.get(one.id) if self.voted else None
-        if self.voted and votes_on_it and 2 * self.voted.both_bad[one.id] > len(votes_on_it):
+        question_votes = self.voted.by_question.get(one.id) if self.voted else None
+        if self.voted and question_votes and 2 * self.voted.both_bad[one.id] > len(question_votes):
             return "bad"
-        outcome = sum(votes_on_it) / len(votes_on_it) if votes_on_it else self.told.get(one.id)
+        outcome = self.told.get(one.id)
+        if question_votes:
+            outcome = sum(question_votes) / len(question_votes)
         if outcome is None or _is_same(one):
             return ""
-        return "better" if outcome > 0.5 else "worse" if outcome < 0.5 else "tie"
+        if outcome > 0.5:
+            return "better"
+        if outcome < 0.5:
+            return "worse"
+        return "tie"
 
     @property
     def about_facts(self) -> str:
-        """How often people found an invention; empty where nobody judged answers to questions with facts."""
-        known = {one.id for one in self.found.asked}
-        checked = [models for record, models in self.voted.invented.items() if record in known] if self.voted else []
+        """A sentence on how often annotators flagged hallucinations. Empty if no answer with documents was annotated."""
+        if not self.voted:
+            return ""
+        question_ids = {question.id for question in self.found.asked}
+        checked = [models for record, models in self.voted.invented.items() if record in question_ids]
         if not checked:
             return ""
         old, new = (sum(model in models for models in checked) for model in self.found.models)
-        text = "People found something that is not there in {new} of {n} new answers. Before the training it was {old} of {n}."
+        text = (
+            "People found something that is not there in {new} of {n} new answers. "
+            "Before the training it was {old} of {n}."
+        )
         return t(text, new=new, old=old, n=len(checked))
 
     def invented(self, one: Asked) -> tuple[bool, bool]:
-        """Whether somebody marked that the old answer says something that is not there, and the new one."""
-        marked = self.voted.invented.get(one.id, ()) if self.voted else ()
-        old, new = (model in marked for model in self.found.models)
+        """Return whether the old answer and the new answer were flagged as hallucinated."""
+        flagged = self.voted.invented.get(one.id, ()) if self.voted else ()
+        old, new = (model in flagged for model in self.found.models)
         return old, new
 
     def those(self, only: str) -> list[Asked]:
-        """The questions of one of `FILTERS`."""
-        return [one for one in self.found.asked if only in self._filters(one) or only not in FILTERS]
+        """Return the questions that match the filter `only`, or all of them if it is not in `FILTERS`."""
+        return [
+            question for question in self.found.asked if only in self._matching_filters(question) or only not in FILTERS
+        ]
 
-    def _filters(self, one: Asked) -> set[str]:
-        old, new = texts_of(one)
-        bad = self.voted is not None and self.voted.both_bad[one.id] > 0
-        fits = {
-            "bad": bad,
-            "invented": any(self.invented(one)),
-            "changed": not _is_same(one),
+    def _matching_filters(self, question: Asked) -> set[str]:
+        old, new = texts_of(question)
+        conditions = {
+            "bad": self.voted is not None and self.voted.both_bad[question.id] > 0,
+            "invented": any(self.invented(question)),
+            "changed": not _is_same(question),
             "longer": len(new) > len(old),
             "shorter": len(new) < len(old),
         }
-        return {"all", self.said(one), *(name for name, is_so in fits.items() if is_so)}
+        return {"all", self.said(question), *(name for name, holds in conditions.items() if holds)}
 
 
 class ComparedRun(NamedTuple):
-    """A run whose model answers the same questions as the one before it."""
+    """A run, and the job that compares its model with the model it started from."""
 
     source: Path
     config: Mapping[str, Any]
     folder: Path
-    """Where the comparison lies."""
+    """The folder of the comparison job."""
     job: BackgroundJob | None
     found: SideBySide | None
     """The answers so far."""
@@ -181,9 +199,9 @@ class AnswerRow:
     new: Markup
     said: str
     comments: Sequence[str] = ()
-    """What people said of answers to this question, before the training too."""
+    """Annotators' comments on answers to this question, including those from before training."""
     invented: tuple[bool, bool] = (False, False)
-    """Whether people marked that the old answer and the new one say something that is not there."""
+    """Whether the old answer and the new answer were flagged as hallucinated."""
 
 
 @router.get("")
@@ -196,16 +214,15 @@ def compare(
     page: Annotated[int, Query(ge=1, le=10**6)] = 1,
     again: bool = False,
 ) -> Response:
-    """Choose a run; ask both of its models; read what they said, and who is better."""
+    """Show the choice of a run, the form that starts its comparison, or the finished comparison."""
     state = request.app.state
     if not run:
         runs = choices.trained(state.runs)
-        return (
-            go(f"/compare?run={quote(next(iter(runs)))}")
-            if len(runs) == 1
-            else show(request, "choose_run.html", person, runs=runs)
-        )
-    source, config, _, job, found = opened = _open(state.runs, run)
+        if len(runs) == 1:
+            return go(f"/compare?run={quote(next(iter(runs)))}")
+        return show(request, "choose_run.html", person, runs=runs)
+    opened = _open(state.runs, run)
+    source, config, _, job, answers = opened
     compared = _compared(state.engine, run, opened)
     common = {
         "run": run,
@@ -213,66 +230,69 @@ def compare(
         "addresses": state.addresses,
         "may_start": state.training,
     }
-    if again or job is None or job.state != "finished" or found is None or compared is None:
-        judges, needed = _reward_models(request, source, config), _needed(compared)
+    if again or job is None or job.state != "finished" or answers is None or compared is None:
+        judges = _reward_models(request, source, config)
+        needed = _needed(compared)
         kept_aside = _count_held_out_prompts(state.runs, run)
         return show(
             request,
             "compare_start.html",
             person,
             job=job,
-            found=found,
+            found=answers,
             counts=QUESTIONS,
             judges=judges,
             again=again,
             needed=needed,
-            all_asked=_all_asked(found),
+            all_asked=_all_asked(answers),
             kept_aside=kept_aside,
             detectable_percent=detectable_percent,
             **common,
         )
-    voted, opinions = compared.voted, compared.opinions
     words = q.casefold().split()
-    wanted = [
-        one
-        for one in compared.those(only)
-        if all(word in "\n".join((one.question, *texts_of(one))).casefold() for word in words)
-    ]
-    of_page, in_words = wanted[(page - 1) * SHOWN : page * SHOWN], comments(state.engine)
-    words_on = lambda one: [*dict.fromkeys(in_words.get(key_of(one.prompt), ()))]
-    rows = [
-        AnswerRow(one, *marked(*texts_of(one)), compared.said(one), words_on(one), compared.invented(one))
-        for one in of_page
-    ]
+    matching = [question for question in compared.those(only) if _contains_words(question, words)]
+    comments_by_prompt = comments(state.engine)
+    rows = []
+    for question in matching[(page - 1) * SHOWN : page * SHOWN]:
+        old, new = marked(*texts_of(question))
+        unique_comments = list(dict.fromkeys(comments_by_prompt.get(key_of(question.prompt), ())))
+        rows.append(
+            AnswerRow(question, old, new, compared.said(question), unique_comments, compared.invented(question))
+        )
     return show(
         request,
         "compare.html",
         person,
-        found=found,
-        voted=voted,
-        opinions=opinions,
+        found=answers,
+        voted=compared.voted,
+        opinions=compared.opinions,
         verdict=compared.verdict,
         sentence=compared.sentence,
         rows=rows,
-        matching=len(wanted),
+        matching=len(matching),
         page=page,
-        last=-(-len(wanted) // SHOWN) or 1,
+        last=-(-len(matching) // SHOWN) or 1,
         q=q,
         only=only,
         filters=FILTERS,
         new=compared.new,
-        warnings=warnings(found),
+        warnings=warnings(answers),
         warning=compared.warning,
-        learned=_learned(found.facts.get("leaning")),
-        same=sum(_is_same(one) for one in found.asked),
-        cost=_cost(source, found, person.language),
+        learned=_learned(answers.facts.get("leaning")),
+        same=sum(_is_same(question) for question in answers.asked),
+        cost=_cost(source, answers, person.language),
         about_facts=compared.about_facts,
         **common,
     )
 
 
+def _contains_words(question: Asked, words: Sequence[str]) -> bool:
+    """Return whether every case-folded word occurs in the question or in one of its answers."""
+    return all(word in "\n".join((question.question, *texts_of(question))).casefold() for word in words)
+
+
 def comparison(engine: Engine, runs: Path, run: str) -> Comparison | None:
-    """What there is to say of a run; None before both of its models have answered."""
+    """Load the comparison of a run, or return None if its two models have not finished answering."""
     return _compared(engine, run, _open(runs, run))
 
 
@@ -283,47 +303,49 @@ def _open(runs: Path, run: str) -> ComparedRun:
     return ComparedRun(source, manifest.config, folder, job, _answers(folder, source))
 
 
-def _compared(engine: Engine, run: str, one: ComparedRun) -> Comparison | None:
-    if one.job is None or one.found is None or not one.found.finished:
+def _compared(engine: Engine, run: str, opened: ComparedRun) -> Comparison | None:
+    answers = opened.found
+    if opened.job is None or answers is None or not answers.finished:
         return None
-    voted, told = votes(engine, task_name(run), one.found.models[1]), _model_said(one.folder)
-    new = count_new(engine, _items(one.found), voted.task.id if voted else None)
-    return Comparison(one.found, voted, told, _opinions(one.found, voted, told, one.job), new)
+    voted = votes(engine, task_name(run), answers.models[1])
+    model_outcomes = _model_said(opened.folder)
+    new = count_new(engine, _items(answers), voted.task.id if voted else None)
+    return Comparison(answers, voted, model_outcomes, _opinions(answers, voted, model_outcomes, opened.job), new)
 
 
 @router.post("")
 async def start(request: Request, person: Starter) -> Response:
-    """Let both models answer, in the background."""
+    """Start a background job in which both models answer the questions."""
     form = await request.form(max_files=1, max_fields=10)
-    given = texts_in(form)
-    run = given.get("run", "")
-    source, config, folder, job, found = await run_in_threadpool(_open, request.app.state.runs, run)
+    fields = texts_in(form)
+    run = fields.get("run", "")
+    source, config, folder, job, answers = await run_in_threadpool(_open, request.app.state.runs, run)
     if job is not None and job.active:
         raise UserError("the models are answering already")
     questions = await save_questions(folder, form)
-    if questions is None and _all_asked(found):
+    if questions is None and _all_asked(answers):
         raise UserError(
             "there is no question yet", fix="Write one on each line, or give a table with a column of questions."
         )
     judges = await run_in_threadpool(_reward_models, request, source, config)
-    judge, count = given.get("judge", ""), given.get("count", "")
-    command = [
-        "compare",
-        str(source),
-        "--output",
-        str(folder),
-        "--limit",
-        count if count in map(str, QUESTIONS) else str(QUESTIONS[1]),
-    ]
+    count = fields.get("count", "")
+    if count not in map(str, QUESTIONS):
+        count = str(QUESTIONS[1])
+    command = ["compare", str(source), "--output", str(folder), "--limit", count]
     command += ["--prompts", str(questions or HELD_OUT)]
-    command += ["--judge", str(judges[judge] / FINAL)] if judge in judges else []
+    judge = fields.get("judge", "")
+    if judge in judges:
+        command += ["--judge", str(judges[judge] / FINAL)]
+    else:
+        judge = ""
     facts = await run_in_threadpool(facts_of, request)
-    command += ["--facts", str(facts.path)] if facts else []
-    if found is not None and found.finished:  # the answers and the votes on them are kept
-        await run_in_threadpool(side_by_side.write_again, folder / EARLIER, found)
+    if facts:
+        command += ["--facts", str(facts.path)]
+    if answers is not None and answers.finished:  # keep the previous answers and the votes on them
+        await run_in_threadpool(side_by_side.write_again, folder / EARLIER, answers)
     for old in (side_by_side.FILE, "comparison.json"):
         (folder / old).unlink(missing_ok=True)
-    details = {"compares": run, "judge": judge if judge in judges else "", "page": f"/compare?run={run}"}
+    details = {"compares": run, "judge": judge, "page": f"/compare?run={run}"}
     background.start(folder, f"{choices.title(request.app.state.runs, run)}: before and after", [command], details)
     note(request, person, "compared a run", {"run": run})
     return go(f"/compare?run={run}")
@@ -331,7 +353,7 @@ async def start(request: Request, person: Starter) -> Response:
 
 @router.post("/stop")
 def stop(request: Request, person: Admin, run: FormText) -> Response:
-    """Stop asking the models. The answers so far are kept."""
+    """Stop the comparison job. The answers so far are kept."""
     background.stop(choices.folder_beside(request.app.state.runs, run, "compared"))
     return go(f"/compare?run={run}")
 
@@ -340,11 +362,11 @@ def stop(request: Request, person: Admin, run: FormText) -> Response:
 def let_people_decide(
     request: Request, person: Admin, run: FormText, overlap: Annotated[int, Form(ge=1, le=20)] = 1
 ) -> Response:
-    """Make the answers that differ a blind task of this project."""
-    found = _open(request.app.state.runs, run).found
-    if found is None or not found.finished:
+    """Add the questions with differing answers to a blind pairwise annotation task."""
+    answers = _open(request.app.state.runs, run).found
+    if answers is None or not answers.finished:
         raise HTTPException(400, "The models have not answered yet.")
-    items = _items(found)
+    items = _items(answers)
     if not items:
         raise UserError("both models give the same answers, so there is nothing to judge")
     random.shuffle(items)
@@ -360,99 +382,104 @@ def let_people_decide(
     return go(f"/compare?run={run}")
 
 
-def _cost(source: Path, asked: SideBySide, language: str) -> str:
-    """What the training did to general ability, as far as it concerns who asks such questions; empty where nothing is known."""
+def _cost(source: Path, answers: SideBySide, language: str) -> str:
+    """Describe the run's forgetting of general ability for the questions' language. Empty if it was not measured."""
     from preftune.evaluation.ability import ability, concerning, cost, remedy
 
     with speaking(language):
-        found = ability(source)
-        known = found and concerning(found, is_chinese(" ".join(one.question for one in asked.asked)))
-        return f"{cost(known)} {remedy(known)}".strip() if known else ""
+        measured = ability(source)
+        if not measured:
+            return ""
+        relevant = concerning(measured, is_chinese(" ".join(asked.question for asked in answers.asked)))
+        if not relevant:
+            return ""
+        return f"{cost(relevant)} {remedy(relevant)}".strip()
 
 
 def _answers(folder: Path, source: Path) -> SideBySide | None:
-    """The answers, the newest questions first. What was asked before is among them, as long as the model is the same."""
-    found, earlier = side_by_side.read(folder), folder / EARLIER / side_by_side.FILE
-    if (
-        found is None
-        or not found.finished
-        or not earlier.is_file()
-        or earlier.stat().st_mtime < (source / FINAL / "config.json").stat().st_mtime
-    ):
-        return found
+    """Load the answers, newest questions first. Previous rounds are included if the model has not changed since."""
+    latest = side_by_side.read(folder)
+    earlier_file = folder / EARLIER / side_by_side.FILE
+    if latest is None or not latest.finished or not earlier_file.is_file():
+        return latest
+    if earlier_file.stat().st_mtime < (source / FINAL / "config.json").stat().st_mtime:
+        return latest
     before = side_by_side.read(folder / EARLIER)
-    if before is None or before.models != found.models:
-        return found
-    new = {one.id for one in found.asked}
-    invented = {**before.facts.get("invented", {}), **found.facts.get("invented", {})}
-    held_out = before.facts.get("held_out") and found.facts.get("held_out")
-    facts = {**before.facts, **found.facts, "held_out": held_out, "invented": invented}
-    return replace(found, asked=(*found.asked, *(one for one in before.asked if one.id not in new)), facts=facts)
+    if before is None or before.models != latest.models:
+        return latest
+    invented = {**before.facts.get("invented", {}), **latest.facts.get("invented", {})}
+    held_out = before.facts.get("held_out") and latest.facts.get("held_out")
+    facts = {**before.facts, **latest.facts, "held_out": held_out, "invented": invented}
+    latest_ids = {question.id for question in latest.asked}
+    older = [question for question in before.asked if question.id not in latest_ids]
+    return replace(latest, asked=(*latest.asked, *older), facts=facts)
 
 
 def _count_held_out_prompts(runs: Path, run: str) -> int:
     """Return the number of questions in a run's last evaluation; 0 if it had none."""
-    found = entry(runs, run)
-    by_prompt = found.folder / HELD_OUT_FILE
+    run_entry = entry(runs, run)
+    by_prompt = run_entry.folder / HELD_OUT_FILE
     if by_prompt.is_file():  # several records can share a prompt
         return len(json.loads(by_prompt.read_bytes())["loss_shares"])
-    return int(found.held_out.get("records") or 0)
+    return int(run_entry.held_out.get("records") or 0)
 
 
-def _all_asked(found: SideBySide | None) -> bool:
-    """Whether the models have answered every question that was kept aside."""
-    return (
-        found is not None and found.finished and bool(found.facts.get("held_out")) and len(found.asked) not in QUESTIONS
-    )
+def _all_asked(answers: SideBySide | None) -> bool:
+    """Return whether the models have answered every held-out question."""
+    if answers is None or not answers.finished:
+        return False
+    return bool(answers.facts.get("held_out")) and len(answers.asked) not in QUESTIONS
 
 
 def _needed(compared: Comparison | None) -> int:
-    """How many more questions would probably show which model is better; 0 where nobody can say."""
-    said = compared.verdict if compared else None
-    return said.verdict.needed or 0 if said else 0
+    """Estimate how many more questions would show which model is better. Returns 0 if that is unknown."""
+    if compared is None or compared.verdict is None:
+        return 0
+    return compared.verdict.verdict.needed or 0
 
 
-def _items(found: SideBySide) -> list[Item]:
-    """The questions to which the models give different answers, with both; who judges them learns nothing of the models."""
+def _items(answers: SideBySide) -> list[Item]:
+    """Build a blind pairwise item for each question that the models answer differently."""
     items = []
-    for one in found.asked:
-        if not _is_same(one):
-            given = [answer for answer in one.answers if answer is not None]
-            cut = [number for number, answer in enumerate(given) if answer.cut]
-            texts = [answer.text or NO_ANSWER for answer in given]
-            items.append(
-                Item(
-                    one.prompt,
-                    list(zip(texts, found.models, strict=True)),
-                    {"record": one.id, **({"cut": cut} if cut else {})},
-                )
-            )
+    for question in answers.asked:
+        if _is_same(question):
+            continue
+        responses = [answer for answer in question.answers if answer is not None]
+        texts = [answer.text or NO_ANSWER for answer in responses]
+        meta: dict[str, Any] = {"record": question.id}
+        cut = [index for index, answer in enumerate(responses) if answer.cut]
+        if cut:
+            meta["cut"] = cut
+        items.append(Item(question.prompt, list(zip(texts, answers.models, strict=True)), meta))
     return items
 
 
 def task_name(run: str) -> str:
-    """The task in which people judge the answers of a run."""
+    """Return the name of the annotation task that compares a run's answers."""
     return f"Which answer is better? ({run})"
 
 
-def _is_same(one: Asked) -> bool:
-    old, new = texts_of(one)
+def _is_same(question: Asked) -> bool:
+    old, new = texts_of(question)
     return old.strip() == new.strip()
 
 
 def _reward_models(request: Request, source: Path, config: Mapping[str, Any]) -> dict[str, Path]:
-    """Reward models that learned from this project's judgements. One that trained the run is left out: the run learned its mistakes."""
-    runs, project, used = request.app.state.runs, project_id(engine_of(request)), set(sources(config))
-    found = choices.trained(runs, "scores").values()
-    return {
-        one.name: one.folder
-        for one in found
-        if one.folder.resolve() not in used and one.run and project in one.run.judgements
-    }
+    """Return the reward models trained on this project's annotations.
+
+    A reward model that was used to train the run is excluded, because the run has learned its errors.
+    """
+    project = project_id(engine_of(request))
+    used_in_training = set(sources(config))
+    folders = {}
+    for model in choices.trained(request.app.state.runs, "scores").values():
+        if model.folder.resolve() not in used_in_training and model.run and project in model.run.judgements:
+            folders[model.name] = model.folder
+    return folders
 
 
 def _model_said(folder: Path) -> dict[str, float]:
-    """What the reward model said of each question: 1 where the new answer is better."""
+    """Read the reward model's outcome for each question, where 1 means that the new answer is better."""
     file = folder / "comparison.json"
     if not file.exists():
         return {}
@@ -463,78 +490,105 @@ def _model_said(folder: Path) -> dict[str, float]:
     }
 
 
-def _opinions(found: SideBySide, voted: Votes | None, told: Mapping[str, float], job: BackgroundJob) -> list[Opinion]:
-    """Everybody who compared the answers, the most trusted first."""
-    gaps = {one.id: len(new) - len(old) for one in found.asked for old, new in [texts_of(one)]}
-    differ = {one.id for one in found.asked if not _is_same(one)}
-    votes_on = {record: cast for record, cast in (voted.by_question if voted else {}).items() if record in gaps}
-    both_bad = sum(count for record, count in voted.both_bad.items() if record in gaps) if voted else 0
-    by_people = [(outcome, record) for record, cast in votes_on.items() for outcome in cast]
-    by_model = [(outcome, record) for record, outcome in told.items() if record in differ]
+def _opinions(
+    answers: SideBySide, voted: Votes | None, model_outcomes: Mapping[str, float], job: BackgroundJob
+) -> list[Opinion]:
+    """Return the opinions of the annotators and of the reward model, most trusted first."""
+    length_gaps = {}
+    for question in answers.asked:
+        old, new = texts_of(question)
+        length_gaps[question.id] = len(new) - len(old)
+    differing = {question.id for question in answers.asked if not _is_same(question)}
+    by_people: list[tuple[float, str]] = []
+    both_bad = 0
+    if voted:
+        for record, question_votes in voted.by_question.items():
+            if record in length_gaps:
+                by_people += [(outcome, record) for outcome in question_votes]
+        both_bad = sum(count for record, count in voted.both_bad.items() if record in length_gaps)
+    by_model = [(outcome, record) for record, outcome in model_outcomes.items() if record in differing]
+    raters = (("people", by_people, both_bad, True), ("model", by_model, 0, _knows_people(job)))
     opinions = []
-    for by, said, bad, trusted in (("people", by_people, both_bad, True), ("model", by_model, 0, _knows_people(job))):
-        if said:
-            outcomes, records = zip(*said, strict=True)
+    for rater, preferences, bad, trusted in raters:
+        if preferences:
+            outcomes, records = zip(*preferences, strict=True)
             better, tied, worse = (outcomes.count(value) for value in (1, 0.5, 0))
-            result = verdict(outcomes, [gaps[record] for record in records], records)
-            opinions.append(Opinion(by, result, better, tied - bad, worse, bad, trusted))
+            result = verdict(outcomes, [length_gaps[record] for record in records], records)
+            opinions.append(Opinion(rater, result, better, tied - bad, worse, bad, trusted))
     return opinions
 
 
 def _learned(leaning: Mapping[str, Any] | None) -> str:
-    """What judgements say that were held out of the training: that the model learned from the others (`more`), perhaps only length
-    (`length`), or nothing that shows (`nothing`). Empty where there are none. They say nothing of its answers.
+    """Classify what the held-out annotations show. They say nothing about the model's generated answers.
+
+    Returns `more` if the model learned the preferences, `length` if it may have learned only length, `nothing` if no
+    effect is visible, and an empty string if no annotations were held out.
     """
     if not leaning:
         return ""
     if (leaning["low"] or 0) <= 0.5:
         return "nothing"
-    return "more" if (leaning.get("more_than_length") or 0) > 0 else "length"
+    if (leaning.get("more_than_length") or 0) > 0:
+        return "more"
+    return "length"
 
 
 def _knows_people(job: BackgroundJob) -> bool:
-    """Whether the reward model is shown to choose what people prefer, on judgements that it did not learn from."""
+    """Return whether the lower confidence bound of the reward model's held-out accuracy is above chance."""
     file = job.folder.parent / str(job.details.get("judge")) / METRICS_FILE
-    rows = (
-        [row for row in read_metrics(file) if row["kind"] == "eval" and "accuracy_low" in row] if file.exists() else []
-    )
+    if not file.exists():
+        return False
+    rows = [row for row in read_metrics(file) if row["kind"] == "eval" and "accuracy_low" in row]
     return bool(rows) and float(rows[-1]["accuracy_low"] or 0) > 0.5
 
 
 def texts_of(one: Asked) -> tuple[str, str]:
-    """The answer from before and the new one."""
-    old, new = (given.answer if given else "" for given in one.answers)
+    """Return the answers to a question from before and after training."""
+    old, new = (response.answer if response else "" for response in one.answers)
     return old, new
 
 
+def _responses_of_model(answers: SideBySide, side: int) -> list[Any]:
+    """Return the responses of the old model (side 0) or of the new one (side 1)."""
+    return [question.answers[side] for question in answers.asked if question.answers[side]]
+
+
+def _mean(values: Sequence[float]) -> float:
+    return sum(values) / max(1, len(values))
+
+
 def warnings(found: SideBySide) -> list[tuple[str, float, float]]:
-    """What can mislead who judges: the name of each figure, and its mean before and after."""
+    """Compute statistics that can bias a judge, such as length, as (name, mean before, mean after)."""
     from preftune.evaluation.texts import opening, repetition
     from preftune.text import length
 
-    both = [[answer for one in found.asked if (answer := one.answers[side])] for side in (0, 1)]
-    mean = lambda values: sum(values) / max(1, len(values))
-    of: Sequence[tuple[str, Any]] = (
-        ("Words in an answer", lambda one: length(one.answer)),
-        ("Repeated text", lambda one: repetition(one.answer)),
-        ("Cut answers", lambda one: one.cut),
-        ("Empty answers", lambda one: not one.answer),
+    before = _responses_of_model(found, 0)
+    after = _responses_of_model(found, 1)
+    metrics: Sequence[tuple[str, Any]] = (
+        ("Words in an answer", lambda response: length(response.answer)),
+        ("Repeated text", lambda response: repetition(response.answer)),
+        ("Cut answers", lambda response: response.cut),
+        ("Empty answers", lambda response: not response.answer),
     )
-    rows = [
-        (name, mean([float(figure(one)) for one in both[0]]), mean([float(figure(one)) for one in both[1]]))
-        for name, figure in of
-    ]
-    if both[1]:
-        old, new = (opening([one.text for one in each])[1] / max(1, len(each)) for each in both)
+    rows = []
+    for name, metric in metrics:
+        old = _mean([float(metric(response)) for response in before])
+        new = _mean([float(metric(response)) for response in after])
+        rows.append((name, old, new))
+    if after:
+        old = opening([response.text for response in before])[1] / max(1, len(before))
+        new = opening([response.text for response in after])[1] / max(1, len(after))
         rows.append(("Answers with the same first word", old, new))
-    if invented := [*found.facts.get("invented", {}).values()]:
-        old, new = (mean([bool(one[side]) for one in invented]) for side in (0, 1))
+    hallucinations = list(found.facts.get("invented", {}).values())
+    if hallucinations:
+        old = _mean([bool(claims[0]) for claims in hallucinations])
+        new = _mean([bool(claims[1]) for claims in hallucinations])
         rows.append(("Numbers, names or promises that stand nowhere in your data", old, new))
     return rows
 
 
 def broken(found: SideBySide) -> int:
-    """How many answers of the new model say nothing."""
+    """Count the new model's answers that are empty or repeat themselves."""
     from preftune.evaluation import texts
 
-    return texts.broken([answer.text for one in found.asked if (answer := one.answers[1])])
+    return texts.broken([response.text for response in _responses_of_model(found, 1)])

@@ -1,5 +1,7 @@
-"""What a training will take, before it starts: `preftune plan` and `preftune models` say it in processes of their own, so the server loads
-no PyTorch."""
+"""Time and memory estimates for a training run, before it starts.
+
+`preftune plan` and `preftune models` run in subprocesses, so that the web server never imports PyTorch.
+"""
 
 from __future__ import annotations
 
@@ -25,31 +27,31 @@ from preftune.training.suggested import Needs
 
 GIB = 2**30
 WITH_EVALUATIONS = 1.25
-"""Time of the steps with the evaluations between them."""
+"""Total time including evaluations, as a multiple of the time for the training steps."""
 BUSY = 3
-"""So many times longer a step takes on a computer that is also used for other things."""
+"""How many times longer a step takes on a computer that is also doing other work."""
 
 
 @dataclass(frozen=True)
 class RunEstimate:
-    """Time and memory of a training; `problem` says why there is none."""
+    """The time and memory that a run needs. If there is no estimate, `problem` says why."""
 
     pending: bool = False
     minutes: tuple[int, int] | None = (0, 0)
-    """At best, and on a computer that is also used for other things. None where it depends on how long the model's own answers are."""
+    """On an idle and on a busy computer. None if the time depends on the length of the model's sampled responses."""
     needed: float = 0.0
     """GB of memory."""
     available: float = 0.0
     fits: bool = True
     change: str = ""
-    """Settings with which it fits."""
+    """Settings that make the run fit in memory."""
     problem: str = ""
     later: bool = False
-    """Whether only the first steps show it, as for image models."""
+    """Whether an estimate is available only after the first steps, as for diffusion models."""
 
 
 class Estimates:
-    """Estimates by command, each made once. One is made at a time."""
+    """Compute estimates in subprocesses, one at a time, and cache them by command."""
 
     def __init__(self) -> None:
         self._known: dict[str, Path] = {}
@@ -58,36 +60,39 @@ class Estimates:
 
     @cached_property
     def _folder(self) -> tempfile.TemporaryDirectory[str]:
-        """Made at the first estimate: a server that is killed cannot remove it."""
+        """The scratch folder. It is created lazily, because a server that is killed cannot remove it."""
         return tempfile.TemporaryDirectory(prefix="preftune-", ignore_cleanup_errors=True)
 
     def of(self, words: Sequence[str], records: Sequence[Example]) -> RunEstimate:
-        """What `preftune train` with these words takes on these records; `pending` until it is known."""
-        key = hashlib.sha256(json.dumps([*words, *(one.id for one in records)]).encode()).hexdigest()[:16]
-        answer = self._answer(key, words, records)
-        return _read(answer) if answer else RunEstimate(pending=True)
+        """Return the estimate for `preftune train` with these arguments and records. It is `pending` until known."""
+        key = hashlib.sha256(json.dumps([*words, *(record.id for record in records)]).encode()).hexdigest()[:16]
+        output = self._poll_output(key, words, records)
+        if output is None:
+            return RunEstimate(pending=True)
+        return _read(output)
 
     def models(self) -> list[Needs] | None:
-        """What an ordinary training of each suggested model takes; None until it is known, and empty if it cannot be measured."""
-        answer = self._answer("models", ["models", "language=en", "--json"], ())
-        if answer is None:
+        """Return what a typical run of each suggested model needs: None while pending, empty if measuring failed."""
+        output = self._poll_output("models", ["models", "language=en", "--json"], ())
+        if output is None:
             return None
-        lines = answer.read_text(errors="replace").splitlines()
-        rows: list[dict[str, Any]] = next((json.loads(line) for line in lines if line.startswith("[{")), [])
-        return [Needs(*(row[name] for name in ("name", "seconds", "memory", "available"))) for row in rows]
+        rows = _find_json_line(output, "[{") or []
+        return [Needs(row["name"], row["seconds"], row["memory"], row["available"]) for row in rows]
 
-    def _answer(self, key: str, words: Sequence[str], records: Sequence[Example]) -> Path | None:
-        """The output of a command; None until it has ended."""
+    def _poll_output(self, key: str, words: Sequence[str], records: Sequence[Example]) -> Path | None:
+        """Return the output file of a command, or None until it has finished. Start it if nothing else is running."""
         with self._lock:
-            if self._running is not None and self._running[1].poll() is not None:
-                self._known[self._running[0]] = Path(self._folder.name, f"{self._running[0]}.txt")
-                self._running = None
+            if self._running is not None:
+                running_key, process = self._running
+                if process.poll() is not None:
+                    self._known[running_key] = Path(self._folder.name, f"{running_key}.txt")
+                    self._running = None
             if key not in self._known and self._running is None:
-                self._running = key, self._start(key, words, records)
+                self._running = (key, self._start(key, words, records))
             return self._known.get(key)
 
     def stop(self) -> None:
-        """Forget the estimate that is being made: the training that has begun needs the processor."""
+        """Cancel the running estimate, to free the CPU for a run that has just started."""
         with self._lock:
             if self._running is not None:
                 self._running[1].kill()
@@ -95,43 +100,52 @@ class Estimates:
                 self._running = None
 
     def _start(self, key: str, words: Sequence[str], records: Sequence[Example]) -> subprocess.Popen[bytes]:
-        data, answer, errors = (Path(self._folder.name, f"{key}.{ending}") for ending in ("jsonl", "txt", "told"))
+        data, output, errors = (Path(self._folder.name, f"{key}.{suffix}") for suffix in ("jsonl", "txt", "told"))
         if records:
             formats.write(records, data)
             files = [f"{name}={json.dumps(str(data))}" for name in ("data", "eval_data")]
             words = ["plan", *words, *files, "output=plan", "--json"]
         command = [sys.executable, "-P", "-m", "preftune", *words]
-        with answer.open("wb") as file:
+        with output.open("wb") as file:
             environment = {**os.environ, TOLD: str(errors)}
             return subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, start_new_session=True
             )
 
 
-def _read(answer: Path) -> RunEstimate:
-    found = next(
-        (json.loads(line) for line in answer.read_text(errors="replace").splitlines() if line.startswith('{"machine"')),
-        None,
-    )
-    if found is None:
-        errors = told(answer.with_suffix(".told"), "error")
-        return RunEstimate(problem=from_json(errors[-1]["error"]) if errors else "There is no estimate.")
-    change = " ".join(f"{name}={value}" for name, value in (found["change"] or {}).items())
-    minutes = None if found["steps"] is None else _minutes(found["steps"] * found["seconds"])
-    return RunEstimate(False, minutes, found["needed"] / GIB, found["available"] / GIB, found["fits"], change)
+def _find_json_line(output: Path, prefix: str) -> Any:
+    """Parse the first line of `output` that starts with `prefix`, or return None."""
+    for line in output.read_text(errors="replace").splitlines():
+        if line.startswith(prefix):
+            return json.loads(line)
+    return None
+
+
+def _read(output: Path) -> RunEstimate:
+    plan = _find_json_line(output, '{"machine"')
+    if plan is None:
+        errors = told(output.with_suffix(".told"), "error")
+        if errors:
+            return RunEstimate(problem=from_json(errors[-1]["error"]))
+        return RunEstimate(problem="There is no estimate.")
+    change = " ".join(f"{name}={value}" for name, value in (plan["change"] or {}).items())
+    minutes = None
+    if plan["steps"] is not None:
+        minutes = _minutes(plan["steps"] * plan["seconds"])
+    return RunEstimate(False, minutes, plan["needed"] / GIB, plan["available"] / GIB, plan["fits"], change)
 
 
 def _minutes(seconds: float) -> tuple[int, int]:
     training = WITH_EVALUATIONS * seconds / 60
-    return round(1 + training), round(2 + BUSY * training)  # with loading, report and some answers
+    return round(1 + training), round(2 + BUSY * training)  # plus loading, the report and sample answers
 
 
 def ordinary(needs: Needs, share: float) -> RunEstimate:
-    """The estimate for a training with this `share` of the words of an ordinary one."""
+    """Return the estimate for a run with `share` times as many words as the typical run in `needs`."""
     fits = needs.memory <= needs.available
     return RunEstimate(False, _minutes(share * needs.seconds), needs.memory / GIB, needs.available / GIB, fits)
 
 
 def refused(error: UserError) -> RunEstimate:
-    """Settings that are wrong have no estimate."""
+    """Return an empty estimate that reports invalid settings."""
     return RunEstimate(problem=error.message)

@@ -1,4 +1,4 @@
-"""What the models of a project must know: its documents, which they read before they answer."""
+"""Pages to manage a project's documents, from which passages are retrieved (RAG) before a model answers."""
 
 from __future__ import annotations
 
@@ -25,24 +25,25 @@ MOST_FILES = 100
 
 
 def project_of(request: Request) -> Path:
-    """The folder of the project."""
+    """Return the project's folder."""
     return known.project_folder(engine_of(request), request.app.state.runs)
 
 
 def facts_of(request: Request) -> Facts | None:
-    """What the models of the project read before they answer; None where there is nothing."""
+    """Return the project's searchable documents, or None if it has none."""
     return known.facts_of(project_of(request))
 
 
 @router.get("")
 def look(request: Request, person: Admin, q: str = "") -> Response:
-    """The documents, and with a question the passages that stand before it."""
+    """Show the documents and, for a question `q`, the passages that are retrieved."""
     return _page(request, person, q)
 
 
-def _page(request: Request, person: Person, asked: str = "", errors: tuple[UserError, ...] = ()) -> Response:
-    project, facts = project_of(request), facts_of(request)
-    written = [one for one in entries(request.app.state.runs) if one.job and "writes" in one.job.details]
+def _page(request: Request, person: Person, question: str = "", errors: tuple[UserError, ...] = ()) -> Response:
+    project = project_of(request)
+    facts = facts_of(request)
+    question_jobs = [run for run in entries(request.app.state.runs) if run.job and "writes" in run.job.details]
     return show(
         request,
         "facts.html",
@@ -51,9 +52,9 @@ def _page(request: Request, person: Person, asked: str = "", errors: tuple[UserE
         documents=known.documents(project),
         facts=facts,
         errors=errors,
-        asked=asked.strip(),
-        found=facts.about(asked) if facts and asked.strip() else [],
-        written=written,
+        asked=question.strip(),
+        found=facts.about(question) if facts and question.strip() else [],
+        written=question_jobs,
         sentence=known.sentence_of(project),
         longest=known.LONGEST,
         largest=LARGEST,
@@ -63,13 +64,13 @@ def _page(request: Request, person: Person, asked: str = "", errors: tuple[UserE
 
 @router.post("")
 async def send(request: Request, person: Admin) -> Response:
-    """Store documents. One with a name that is there takes the place of the old one; so does one that is sent `instead`."""
+    """Store uploaded documents. An upload replaces the document of the same name, or the one named in `instead`."""
     try:
         async with request.form(max_files=MOST_FILES, max_fields=10) as form:
             files = [
-                (one.filename, one.file)
-                for one in form.getlist("files")
-                if isinstance(one, UploadFile) and one.filename
+                (upload.filename, upload.file)
+                for upload in form.getlist("files")
+                if isinstance(upload, UploadFile) and upload.filename
             ]
             instead = str(form.get("instead", ""))
             errors = await run_in_threadpool(_keep, project_of(request), files, instead)
@@ -77,12 +78,16 @@ async def send(request: Request, person: Admin) -> Response:
         raise HTTPException(413, "The files are too large.") from None
     if files:
         note(request, person, "added documents", {"documents": [name for name, _ in files]})
-    return await run_in_threadpool(_page, request, person, "", errors) if errors else go("/facts")
+    if errors:
+        return await run_in_threadpool(_page, request, person, "", errors)
+    return go("/facts")
 
 
 def _keep(project: Path, files: Sequence[tuple[str, IO[bytes]]], instead: str) -> tuple[UserError, ...]:
-    """Store what can be stored, and return what is wrong with the others."""
-    errors = [] if files else [UserError("choose a file first")]
+    """Store the valid files and return the errors of the others."""
+    if not files:
+        return (UserError("choose a file first"),)
+    errors = []
     for name, content in files:
         try:
             known.keep(project, name, content, instead)
@@ -101,6 +106,6 @@ def remove(request: Request, person: Admin, name: FormText) -> Response:
 
 @router.post("/not-known")
 def say_where_not_known(request: Request, person: Admin, sentence: FormText = "") -> Response:
-    """Keep what is said where the documents have no answer."""
+    """Save the reply that is used when the documents do not answer a question."""
     known.say_where_not_known(project_of(request), sentence)
     return go("/facts")

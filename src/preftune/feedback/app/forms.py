@@ -1,4 +1,4 @@
-"""What somebody gives in a form: its texts, and questions for models as pasted lines or a table."""
+"""Form parsing: text fields, and questions given as pasted lines or as an uploaded table."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from preftune.errors import UserError
 
 
 def texts_in(form: FormData) -> dict[str, str]:
-    """The fields of a form without its files."""
+    """Return the fields of a form that are not files."""
     return {name: value for name, value in form.items() if isinstance(value, str)}
 
 
 async def save_questions(folder: Path, form: FormData) -> Path | None:
-    """Keep the fields `table` and `questions` of a form as a file in the folder; None if both are empty.
+    """Save the form's `table` or `questions` field as a file in `folder`. Returns None if both are empty.
 
-    Raises UserError where the table cannot be read.
+    Raises UserError if the table cannot be read.
     """
-    table, pasted = form.get("table"), texts_in(form).get("questions", "")
+    table = form.get("table")
+    pasted = texts_in(form).get("questions", "")
     if isinstance(table, UploadFile) and table.filename:
-        name, content = "questions" + "".join(Path(table.filename).suffixes[-2:])[:20].lower(), await table.read()
-    elif pasted.strip():  # cells that are copied from a spreadsheet have tabs between them
-        name, content = (
-            "questions.tsv" if "\t" in pasted else "questions.txt",
-            pasted.strip().replace("\r\n", "\n").encode(),
-        )
+        name = "questions" + "".join(Path(table.filename).suffixes[-2:])[:20].lower()
+        content = await table.read()
+    elif pasted.strip():
+        name = "questions.tsv" if "\t" in pasted else "questions.txt"  # spreadsheet cells are pasted with tabs
+        content = pasted.strip().replace("\r\n", "\n").encode()
     else:
         return None
     folder.mkdir(parents=True, exist_ok=True)

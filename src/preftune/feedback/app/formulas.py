@@ -1,6 +1,7 @@
-"""Formulas in LaTeX as MathML, which browsers draw by themselves.
+"""Convert LaTeX formulas to MathML, which browsers render natively.
 
-People judge what they see, so a formula is drawn only where every letter and number of it is in the drawing. Others stay as written.
+Annotators judge what they see, so a formula is rendered only if the result contains all of its letters and digits.
+Any other formula is shown as source.
 """
 
 from __future__ import annotations
@@ -44,53 +45,55 @@ _ATTRIBUTES = {
 _DELIMITERS = re.compile(r"\\\((.*)\\\)|\\\[(.*)\\\]|\$\$(.*)\$\$|\$(.*)\$|(\\begin.*)", re.DOTALL)
 _ALIGNED = re.compile(r"\\(begin|end)\{(?:aligned|align|split|gathered|gather|equation)\*?\}")
 _NO_LETTERS = re.compile(r"\\(?:begin|end)\{\w+\*?\}(?:\{[lcr|\s]+\})?|\\\\\[[^]]*\]|\\[A-Za-z]+")
-"""Environments with their columns, the height of a line, and commands: they are not in the drawing themselves."""
+"""Environments with their column specifications, line spacing and commands. Their letters are not rendered."""
 _PROSE = re.compile(r"[^\W\d_]{3,}[,;.]?\s+[^\W\d_]{2,}|\d\s+[^\W\d_]{3,}")
-"""Words between two prices: "$20, she paid 30$" is no formula."""
+"""Words between two prices: "$20, she paid 30$" is not a formula."""
 
 
 @lru_cache(maxsize=4096)
 def drawn(text: str) -> str | None:
-    """A formula with its delimiters as MathML; None where it cannot be drawn whole."""
+    """Convert a formula, including its delimiters, to MathML. Returns None if anything would be lost."""
     match = _DELIMITERS.fullmatch(text)
     if match is None:
         return None
     formula = next(part for part in match.groups() if part is not None)
     words = re.sub(r"\\(?:text\w*|mathrm|operatorname\*?|mbox)\s*\{[^{}]*\}", "", formula)
-    if re.search(r"(?<!\\)%", formula) or (match[4] is not None and _PROSE.search(_NO_LETTERS.sub(" ", words))):
+    in_single_dollars = match[4] is not None
+    if re.search(r"(?<!\\)%", formula) or (in_single_dollars and _PROSE.search(_NO_LETTERS.sub(" ", words))):
         return None
     try:
         from latex2mathml.converter import convert_to_element
-    except ImportError:  # installed before formulas were drawn
+    except ImportError:  # older installations lack this dependency
         return None
     plain = re.sub(r"\\\\\s*\[[^]]*\]", r"\\\\", _ALIGNED.sub(r"\\\1{align*}", formula))
     try:
         content = "".join(map(_written, convert_to_element(plain)))
-    except (
-        Exception
-    ):  # whatever a model wrote: it has an error of its own for each mistake, and others for mistakes that it misses
+    except Exception:  # the input is arbitrary model output, and the converter raises many kinds of errors
         return None
     missing = _letters(_NO_LETTERS.sub(" ", formula)) - _letters(unescape(re.sub("<[^>]*>", "", content)))
     if missing:
         return None
-    display = "inline" if match[1] is not None or match[4] is not None else "block"
+    is_inline = match[1] is not None or in_single_dollars
+    display = "inline" if is_inline else "block"
     return f'<math display="{display}" title="{escape(text)}">{content}</math>'
 
 
 def _written(element: Any) -> str:
-    """An element with what is known to be harmless. Raises ValueError for everything else, and for what LaTeX would refuse."""
-    text, tag = unescape(element.text or ""), element.tag
-    known = (
+    """Serialize an element with allowlisted tags and attributes. Raises ValueError for other tags and invalid LaTeX."""
+    text = unescape(element.text or "")
+    tag = element.tag
+    is_allowed = (
         tag in _TAGS and len(element) == _CHILDREN.get(tag, len(element)) and element.get("notation", "box") == "box"
     )
-    if not known or text.startswith("\\") or text == "&" or "linebreak" in element.attrib:
+    if not is_allowed or text.startswith("\\") or text == "&" or "linebreak" in element.attrib:
         raise ValueError(tag)
     attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.attrib.items() if name in _ATTRIBUTES)
-    width = element.get("width", "") if tag == "mspace" else ""
-    attributes += f' width="{width}"' if re.fullmatch(r"[\d.]{1,5}em", width) else ""
+    width = element.get("width", "")
+    if tag == "mspace" and re.fullmatch(r"[\d.]{1,5}em", width):
+        attributes += f' width="{width}"'
     return f"<{tag}{attributes}>{escape(text)}{''.join(map(_written, element))}</{tag}>"
 
 
 def _letters(text: str) -> Counter[str]:
-    """Letters and digits; a script or blackboard letter is the plain one."""
+    """Count letters and digits, treating script and blackboard letters as plain ones."""
     return Counter(letter for letter in unicodedata.normalize("NFKC", text) if letter.isalnum())

@@ -1,4 +1,4 @@
-"""Let one or two models answer your questions: the answers become pairs that people judge without knowing the models."""
+"""Pages that generate responses from one or two models and turn them into pairs for blind annotation."""
 
 from __future__ import annotations
 
@@ -29,25 +29,28 @@ from preftune.feedback.uploads import Upload, open_upload
 router = APIRouter(prefix="/generate")
 
 NUMBERS = {"overlap": (1, 1, 20), "n": (0, 0, 9), "max_new_tokens": (512, 1, 8192)}
-"""Whole numbers of the form: what stands there at first, the least and the most."""
+"""The form's integer fields, as (default, minimum, maximum)."""
 
 
 @router.get("")
 def form(request: Request, person: Admin, job: str = "", written: str = "", upload: str = "") -> Response:
-    """The form; or with a job how far it is, and what the models have written. `written` are questions to the documents of the project, and
-    those of an `upload` have one answer each.
+    """Show the form, or the progress and responses of `job`.
+
+    `written` names a job that generated questions from the project's documents. `upload` is the token of an upload
+    whose questions have one answer each.
     """
     if job:
         return _progress(request, person, job)
-    asked = _with_one_answer(request, upload)
-    chosen = asked.choices if asked else {}
-    name, overlap = (str(chosen.get(name, "")) for name in ("name", "overlap"))
+    single_answers = _with_one_answer(request, upload)
+    chosen = single_answers.choices if single_answers else {}
+    name = str(chosen.get("name", ""))
+    overlap = str(chosen.get("overlap", ""))
     return _form(request, person, {"name": name, "overlap": overlap, "written": written, "upload": upload})
 
 
 @router.post("")
 async def start(request: Request, person: Starter) -> Response:
-    """Let the models answer in the background."""
+    """Start a background job in which the models answer the questions."""
     fields = await request.form(max_files=1, max_fields=30)
     given = texts_in(fields)
     folder = await run_in_threadpool(choices.new_folder, request.app.state.runs, f"answers {given.get('name', '')}")
@@ -55,8 +58,10 @@ async def start(request: Request, person: Starter) -> Response:
         questions = await save_questions(folder, fields)
         if questions is None and given.get("written"):
             questions = await run_in_threadpool(copied, request.app.state.runs, given["written"], folder)
-        if questions is None and (upload := _with_one_answer(request, given.get("upload", ""))):
-            questions = Path(shutil.copy(upload.with_one_answer, folder / "questions.jsonl"))
+        if questions is None:
+            upload = _with_one_answer(request, given.get("upload", ""))
+            if upload:
+                questions = Path(shutil.copy(upload.with_one_answer, folder / "questions.jsonl"))
         if questions is None:
             raise UserError(
                 "there is no question yet", fix="Write one on each line, or give a table with a column of questions."
@@ -73,33 +78,32 @@ async def start(request: Request, person: Starter) -> Response:
 
 @router.post("/stop")
 def stop(request: Request, person: Admin, job: FormText) -> Response:
-    """Stop asking the models; the answers so far are kept."""
+    """Stop the job. The responses so far are kept."""
     background.stop(_folder(request, job))
     return go(f"/generate?job={job}")
 
 
 @router.post("/continue")
 def go_on(request: Request, person: Starter, job: FormText) -> Response:
-    """Go on where it was stopped."""
+    """Resume a stopped job."""
     background.go_on(_folder(request, job))
     return go(f"/generate?job={job}")
 
 
 def _command(request: Request, form: dict[str, str], questions: Path, folder: Path) -> list[str]:
-    """The command that does it, as somebody would type it. Raises UserError where the form is not right."""
-    models = list(
-        dict.fromkeys(filter(None, (choices.chosen_model(request.app.state.runs, form, number) for number in (1, 2))))
-    )
+    """Build the `preftune feedback generate` arguments for the form. Raises UserError if the form is invalid."""
+    chosen = [choices.chosen_model(request.app.state.runs, form, slot) for slot in (1, 2)]
+    models = list(dict.fromkeys(filter(None, chosen)))
     if not models:
         raise UserError(
             "no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub."
         )
-    number: dict[str, int] = {}
-    for name, (default, least, most) in NUMBERS.items():
+    numbers: dict[str, int] = {}
+    for name, (default, minimum, maximum) in NUMBERS.items():
         text = form.get(name, "").strip() or str(default)
-        if not (text.isascii() and text.isdigit() and least <= int(text) <= most):
+        if not (text.isascii() and text.isdigit() and minimum <= int(text) <= maximum):
             raise UserError("this number cannot be used", where=name, fix="Correct it, or leave it empty.")
-        number[name] = int(text)
+        numbers[name] = int(text)
     temperature = form.get("temperature", "").strip() or "0.8"
     if not re.fullmatch(r"\d(\.\d{1,3})?", temperature, re.ASCII):
         raise UserError("this number cannot be used", where="temperature", fix="Correct it, or leave it empty.")
@@ -108,20 +112,31 @@ def _command(request: Request, form: dict[str, str], questions: Path, folder: Pa
         raise UserError(
             "there is a task of this name already in which people do something else", fix="Choose another name."
         )
-    words = ["feedback", "generate", str(questions), *(word for model in models for word in ("--model", model))]
-    words += ["--name", name, "--overlap", str(number["overlap"]), "--temperature", temperature]
-    words += ["--max-new-tokens", str(number["max_new_tokens"]), *(["-n", str(number["n"])] if number["n"] else [])]
-    words += ["--second"] if form.get("upload") else []
-    words += ["--facts", str(facts.path)] if (facts := facts_of(request)) else []
-    return [*words, "--output", str(folder), "--project", address_of(engine_of(request))]
+    arguments = ["feedback", "generate", str(questions)]
+    for model in models:
+        arguments += ["--model", model]
+    arguments += ["--name", name, "--overlap", str(numbers["overlap"]), "--temperature", temperature]
+    arguments += ["--max-new-tokens", str(numbers["max_new_tokens"])]
+    if numbers["n"]:
+        arguments += ["-n", str(numbers["n"])]
+    if form.get("upload"):
+        arguments.append("--second")
+    facts = facts_of(request)
+    if facts:
+        arguments += ["--facts", str(facts.path)]
+    return [*arguments, "--output", str(folder), "--project", address_of(engine_of(request))]
 
 
 def _form(request: Request, person: Person, given: dict[str, str], mistake: UserError | None = None) -> Response:
     runs: Path = request.app.state.runs
-    status, may_start = 400 if mistake else 200, request.app.state.training
-    written = len(read(runs, given["written"])) if given.get("written") else 0
+    status = 400 if mistake else 200
+    generated_count = 0
+    if given.get("written"):
+        generated_count = len(read(runs, given["written"]))
+    single_answer_count = 0
     upload = _with_one_answer(request, given.get("upload", ""))
-    alone = len(upload.with_one_answer.read_bytes().splitlines()) if upload else 0
+    if upload:
+        single_answer_count = len(upload.with_one_answer.read_bytes().splitlines())
     given = defaultdict(str, given)  # a field that nobody filled in is empty
     return show(
         request,
@@ -131,15 +146,15 @@ def _form(request: Request, person: Person, given: dict[str, str], mistake: User
         models=choices.offered(runs),
         given=given,
         mistake=mistake,
-        may_start=may_start,
-        written=written,
-        alone=alone,
+        may_start=request.app.state.training,
+        written=generated_count,
+        alone=single_answer_count,
         reads=facts_of(request) is not None,
     )
 
 
 def _with_one_answer(request: Request, token: str) -> Upload | None:
-    """The upload whose questions have one answer each; None without a name. Raises a 404 where it is not there any more."""
+    """Open an upload with one answer per question. Returns None without a token, and raises a 404 if it is gone."""
     if not token:
         return None
     upload = open_upload(engine_of(request), token)
@@ -152,19 +167,20 @@ def _with_one_answer(request: Request, token: str) -> Upload | None:
 
 def _progress(request: Request, person: Person, name: str) -> Response:
     folder = _folder(request, name)
-    job, found = background.job(folder), side_by_side.read(folder)
-    task = next((one for one in task_progress(engine_of(request)) if one.name == job.details.get("generates")), None)
+    job = background.job(folder)
+    answers = side_by_side.read(folder)
+    task = next((row for row in task_progress(engine_of(request)) if row.name == job.details.get("generates")), None)
     values: dict[str, Any] = {
         "job": job,
         "name": name,
-        "found": found,
+        "found": answers,
         "task": task if job.state == "finished" else None,
     }
     return show(request, "generating.html", person, **values)
 
 
 def _folder(request: Request, name: str) -> Path:
-    """The folder of a job that this page started."""
+    """Return the folder of a job that this page started, or raise a 404."""
     runs: Path = request.app.state.runs
     if not re.fullmatch(r"[\w.-]+", name) or name.startswith(".") or not (runs / name / JOB_FILE).is_file():
         raise HTTPException(404, "There is no such run.")

@@ -1,4 +1,4 @@
-"""All items: search, filters, and each one with every vote on it."""
+"""Pages to search and filter all items, and to inspect one item with its votes."""
 
 from __future__ import annotations
 
@@ -18,6 +18,13 @@ from preftune.feedback.stored_items import State
 router = APIRouter(prefix="/items")
 
 
+def _parse_id(text: str) -> int | None:
+    """Parse an optional id. A form also submits its empty fields."""
+    if text.isdigit() and text.isascii() and len(text) < 10:
+        return int(text)
+    return None
+
+
 @router.get("")
 def listed(
     request: Request,
@@ -30,23 +37,27 @@ def listed(
     worse: str = "",
     page: Annotated[int, Query(ge=1, lt=10**6)] = 1,
 ) -> Response:
-    """The items that fit, a page of them."""
+    """Show one page of the items that match the filters."""
     engine = engine_of(request)
-    number = lambda text: (
-        int(text) if text.isdigit() and text.isascii() and len(text) < 10 else None
-    )  # a form sends empty fields too
-    results = newest_results(request)[0] if state == "disputed" else None
-    disputes = results.report.disputes if results else None
-    only = stored_items.won(engine, better, worse) if better and worse else None
-    count, found = stored_items.find(
-        engine, search, number(task), state, number(by), disputes.items if disputes else (), page, only
+    disputes = None
+    if state == "disputed":
+        results = newest_results(request)[0]
+        if results:
+            disputes = results.report.disputes
+    only = None
+    if better and worse:
+        only = stored_items.won(engine, better, worse)
+    count, matches = stored_items.find(
+        engine, search, _parse_id(task), state, _parse_id(by), disputes.items if disputes else (), page, only
     )
     chosen = {"search": search, "task": task, "state": state, "by": by, "better": better, "worse": worse}
-    link = lambda other: (
-        "/items?" + urlencode({name: value for name, value in chosen.items() if value} | {"page": other})
-    )
+
+    def page_url(number: int) -> str:
+        filters = {name: value for name, value in chosen.items() if value}
+        return "/items?" + urlencode(filters | {"page": number})
+
     options = {
-        "task": [(one.id, one.name) for one in task_progress(engine)],
+        "task": [(row.id, row.name) for row in task_progress(engine)],
         "state": [(name, name) for name in get_args(State)],
         "by": stored_items.judges(engine),
     }
@@ -54,11 +65,11 @@ def listed(
         request,
         "items.html",
         person,
-        items=found,
+        items=matches,
         count=count,
         page=page,
         last=-(-count // stored_items.PAGE),
-        link=link,
+        link=page_url,
         chosen=chosen,
         options=options,
     )
@@ -66,15 +77,15 @@ def listed(
 
 @router.get("/{item}")
 def one(request: Request, person: Reader, item: Id) -> Response:
-    """An item with its responses, their models and every vote."""
-    found = stored_items.whole(engine_of(request), item)
-    steps = steps_of(found.texts[0]) if found.kind == "steps" else []
-    return show(request, "item.html", person, whole=found, steps=steps)
+    """Show an item with its responses, their models and all votes."""
+    details = stored_items.whole(engine_of(request), item)
+    steps = steps_of(details.texts[0]) if details.kind == "steps" else []
+    return show(request, "item.html", person, whole=details, steps=steps)
 
 
 @router.post("/{item}/{action}")
 def change(request: Request, person: Admin, item: Id, action: Literal["again", "delete", "restore"]) -> Response:
-    """Delete an item, take it back, or ask more people."""
+    """Delete an item, restore it, or request more annotations of it."""
     engine = engine_of(request)
     if action == "again":
         stored_items.ask_more(engine, item, person.id)

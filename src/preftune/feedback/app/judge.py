@@ -1,4 +1,4 @@
-"""The pages on which people judge."""
+"""The annotation pages: show the next item, record a vote, skip, postpone and undo."""
 
 from __future__ import annotations
 
@@ -42,20 +42,24 @@ def _item(
     saved: bool,
     *,
     waiting: int | None = None,
-    goes_on: bool = False,
+    prefetch: bool = False,
 ) -> Response:
-    """The page of an item. With `goes_on` its script loads the next one in advance. `waiting` is the number of disputes."""
+    """Render an item. With `prefetch`, the page's script preloads the next one. `waiting` is the number of disputes."""
     engine = engine_of(request)
     counts = judged_by(engine, person.id)
-    counts = counts if waiting is None else Counts(counts.done, waiting)
-    if (asked := share(engine, person.id)) is not None and asked.wanted is not None:
-        counts = replace(counts, done=asked.done, left=min(counts.left, max(0, asked.wanted - asked.done)))
+    if waiting is not None:
+        counts = Counts(counts.done, waiting)
+    quota = share(engine, person.id)
+    if quota is not None and quota.wanted is not None:
+        counts = replace(counts, done=quota.done, left=min(counts.left, max(0, quota.wanted - quota.done)))
     if item is None:
         return show(request, "done.html", person, counts=counts, saved=saved)
     steps = steps_of(item.texts[0]) if item.kind == "steps" else []
     draft = hashlib.sha256(json.dumps([item.assignment, item.prompt, item.texts, item.value]).encode()).hexdigest()[:16]
-    if told(item.prompt) and (facts := facts_of(request)):
-        item = replace(item, prompt=tell(item.prompt, facts))  # a document may have been corrected since
+    if told(item.prompt):
+        facts = facts_of(request)
+        if facts:  # retrieve again, because a document may have been corrected since
+            item = replace(item, prompt=tell(item.prompt, facts))
     read = read_last(engine, person.id, item.version) if item.guideline else None
     values = {
         "decides": waiting is not None,
@@ -67,13 +71,15 @@ def _item(
         "saved": saved,
         "key": secrets.token_urlsafe(12),
     }
-    after = f"/judge/after/{item.assignment}" if goes_on and asked is None else ""
+    after = ""
+    if prefetch and quota is None:
+        after = f"/judge/after/{item.assignment}"
     return show(request, "judge.html", person, after=after, fresh=int(0.9 * work.AHEAD), **values)
 
 
 @router.get("/")
 def begin(request: Request, person: Me) -> Response:
-    """For annotators what to judge next; who runs the project looks at it first, and is given nothing to judge."""
+    """Show annotators their next item. Redirect project leads to the overview, without assigning them an item."""
     if person.role in LOOKS:
         return go(next(address for address, _, _ in pages_for(request, person) if address in ("/project", "/admin")))
     return next_item(request, person)
@@ -81,7 +87,7 @@ def begin(request: Request, person: Me) -> Response:
 
 @router.get("/pictures/{name}.webp")
 def picture(request: Request, person: Me, name: str) -> Response:
-    """A picture of a question or an answer, also of an upload that waits. Browsers keep it: its name changes with what is in it."""
+    """Serve an image of an item or of a pending upload. Names are content hashes, so browsers may cache it forever."""
     engine = engine_of(request)
     content = pictures.content_of(engine, name) or uploads.picture(engine, name)
     if content is None:
@@ -91,26 +97,28 @@ def picture(request: Request, person: Me, name: str) -> Response:
 
 @router.get("/judge")
 def next_item(request: Request, person: Judge, saved: bool = False) -> Response:
-    """What to judge next."""
+    """Show the next item to annotate."""
     if person.role == "adjudicator":
         return next_disputed(request, person, saved)
-    if (code_page := completed(request, person)) is not None:
+    code_page = completed(request, person)
+    if code_page is not None:
         return code_page
     item = work.next_work(engine_of(request), person.id, request.app.state.secret)
-    code_page = completed(request, person, nothing_left=True) if item is None else None
-    return code_page or _item(request, person, item, saved, goes_on=True)
+    if item is None:
+        code_page = completed(request, person, nothing_left=True)
+    return code_page or _item(request, person, item, saved, prefetch=True)
 
 
 @router.get("/judge/after/{assignment}")
 def item_after(request: Request, person: Judge, assignment: Id) -> Response:
-    """The item after the one that somebody looks at, which the page's script loads in advance."""
+    """Return the item after the current one, for the page's script to preload."""
     item = work.next_work(engine_of(request), person.id, request.app.state.secret, after=assignment)
-    return _item(request, person, item, saved=False, goes_on=True)
+    return _item(request, person, item, saved=False, prefetch=True)
 
 
 @router.get("/disputes")
 def next_disputed(request: Request, person: Adjudicator, saved: bool = False) -> Response:
-    """The next item on which annotators disagree."""
+    """Show the next item on which annotators disagree."""
     item, waiting = next_dispute(engine_of(request), person.id, request.app.state.secret)
     return _item(request, person, item, saved, waiting=waiting)
 
@@ -119,16 +127,17 @@ def next_disputed(request: Request, person: Adjudicator, saved: bool = False) ->
 def mine(
     request: Request, person: Judge, search: str = "", page: Annotated[int, Query(ge=1, lt=2**31)] = 1
 ) -> Response:
-    """What one has judged."""
-    engine, search = engine_of(request), search.strip()[:200]
-    judged, found = judged_items(engine, person.id, search, page)
-    pages = max(1, -(-found // PAGE))
+    """List the items that the user has annotated."""
+    engine = engine_of(request)
+    search = search.strip()[:200]
+    judged, total = judged_items(engine, person.id, search, page)
+    pages = max(1, -(-total // PAGE))
     return show(
         request,
         "mine.html",
         person,
         judged=judged,
-        found=found,
+        found=total,
         search=search,
         page=page,
         last=pages,
@@ -138,7 +147,7 @@ def mine(
 
 @router.get("/mine/{assignment}")
 def again(request: Request, person: Judge, assignment: Id) -> Response:
-    """An item of one's own, to judge it or to change what one said."""
+    """Show one of the user's assignments, to annotate it or to change the annotation."""
     return _item(request, person, work.open_again(engine_of(request), person.id, assignment), saved=False)
 
 
@@ -146,49 +155,56 @@ def again(request: Request, person: Judge, assignment: Id) -> Response:
 def judge(
     request: Request, person: Judge, assignment: Id, form: Annotated[dict[str, str], Depends(_fields)]
 ) -> Response:
-    """Record a judgement.
+    """Record an annotation.
 
-    The page's script sends `shown`: the assignment that it had loaded in advance and shows already, or nothing. It is answered with the
-    next page at once, so that a judgement is one request.
+    The page's script sends `shown`: the preloaded assignment that it already displays, or an empty string. The response
+    is then the next page instead of a redirect, so that each annotation takes one request.
     """
     seconds = form.get("seconds", "")
-    taken = min(float(seconds), 86400.0) if seconds.replace(".", "", 1).isdigit() and seconds.isascii() else None
+    duration = None
+    if seconds.replace(".", "", 1).isdigit() and seconds.isascii():
+        duration = min(float(seconds), 86400.0)
     key = f"{assignment}-{form.get('key') or secrets.token_urlsafe(12)}"[:100]
-    engine, shown = engine_of(request), form.get("shown")
+    engine = engine_of(request)
+    shown = form.get("shown")
     if shown is not None and person.role != "adjudicator" and joined_by(engine, person.id) is None:
         ahead = int(shown) if re.fullmatch("[1-9][0-9]{0,8}", shown) else None
         state, item = work.judge_and_go_on(
-            engine, person.id, request.app.state.secret, assignment, form, key, taken, ahead
+            engine, person.id, request.app.state.secret, assignment, form, key, duration, ahead
         )
         if state not in (work.LIVE, work.VERDICT):
-            return _item(request, person, item, saved=True, goes_on=True)
+            return _item(request, person, item, saved=True, prefetch=True)
     else:
-        state = work.judge(engine, person.id, assignment, form, key, taken)
+        state = work.judge(engine, person.id, assignment, form, key, duration)
     if state == work.LIVE and len(request.app.state.speakers) > 1:
         return go(f"/chat?after={assignment}")
-    if shown is not None:
-        return next_disputed(request, person, True) if state == work.VERDICT else next_item(request, person, True)
-    return go("/disputes?saved=1" if state == work.VERDICT else "/judge?saved=1")
+    if shown is None:
+        return go("/disputes?saved=1" if state == work.VERDICT else "/judge?saved=1")
+    if state == work.VERDICT:
+        return next_disputed(request, person, True)
+    return next_item(request, person, True)
 
 
 @router.post("/skip/{assignment}")
 def skip(request: Request, person: Judge, assignment: Id, reason: FormText = "", report: bool = False) -> Response:
-    """Hand an item back, or with `report` say what is wrong with it."""
+    """Skip an item or, with `report`, report a problem with it."""
     work.skip(engine_of(request), person.id, assignment, reason, report)
     return go("/judge")
 
 
 @router.post("/later/{assignment}")
 def later(request: Request, person: Judge, assignment: Id) -> Response:
-    """Judge an item when nothing else is left."""
+    """Postpone an item until no others are left."""
     work.put_off(engine_of(request), person.id, assignment)
     return go("/judge")
 
 
 @router.post("/undo")
 def undo(request: Request, person: Judge) -> Response:
-    """Take back what was done last. Where that was the change of a judgement, the one before is shown."""
+    """Undo the user's last action. If it changed an annotation, show the previous version."""
     undone = work.undo(engine_of(request), person.id)
     if undone is not None and undone.state in work.JUDGED:
         return go(f"/mine/{undone.assignment}")
-    return go("/disputes" if undone is not None and undone.state == work.DISPUTED else "/judge")
+    if undone is not None and undone.state == work.DISPUTED:
+        return go("/disputes")
+    return go("/judge")

@@ -1,6 +1,7 @@
-"""Markdown of models and people as HTML that can neither run nor load anything, and that shows every character that was written.
+"""Render untrusted Markdown as sanitized HTML that cannot run scripts or load external resources.
 
-People judge what they see. So backslashes and numbers of lists stay as they are, and what Markdown would leave out is shown.
+Annotators judge what they see, so no character may be lost. Backslashes and list numbers are kept as written, and text
+that Markdown would drop is shown.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ _AS_WRITTEN = re.compile(
     | \\begin\{{({_ENVIRONMENTS})\}} (?:[^\\`]|\\(?!(?:begin|end)\{{\1\}})[^`])*+ \\end\{{\1\}}
     | \$\$ (?:[^$\\`]|\\[^`])++ \$\$
     | \$(?![\s$]) (?:[^$\\`\n]|\\[^`\n]|\n(?!\s*\n))++ (?<!\s)\$(?!\d)           # $ ... $, but not "$5 or $6"
-    | \\[!-/:-@[-_{{-~]?                                                          # Markdown would leave the backslash out
+    | \\[!-/:-@[-_{{-~]?                                                          # Markdown would drop the backslash
     """,
     re.VERBOSE,
 )
@@ -83,38 +84,46 @@ _CODE_OR_TAG = re.compile(r"""(<code>.*?</code>|<(?:"[^"]*"|[^">])*>)""", re.DOT
 
 
 def markdown(text: str) -> Markup:
-    """Text as HTML. Formulas are drawn, or shown as they were written. The name of a picture of the project is shown as the picture.
+    """Render Markdown as safe HTML, with formulas as MathML or as source, and the project's images inline.
 
-    What a reasoning model thinks before it answers is folded: people judge the answer.
+    The reasoning of a reasoning model is collapsed, because annotators judge the final answer.
     """
-    if start := end_of_thoughts(text):
-        thoughts, answer = text[:start].strip(), text[start:].strip()
+    answer_start = end_of_thoughts(text)
+    if answer_start:
+        reasoning = text[:answer_start].strip()
+        answer = text[answer_start:].strip()
         folded = Markup('<details class="hint"><summary>{}</summary><pre>{}</pre></details>')
-        return folded.format(t("What the model thinks first"), thoughts) + markdown(answer or NO_ANSWER)
-    text = t(text) if text == NO_ANSWER else text
+        return folded.format(t("What the model thinks first"), reasoning) + markdown(answer or NO_ANSWER)
+    if text == NO_ANSWER:
+        text = t(text)
     text = _NAMED.sub(r"![](\g<0>)", text)
+
+    # Hide formulas and backslashes from the parser behind placeholders made of an unused private-use character.
     sign = next(sign for sign in map(chr, range(0xE000, 0xF900)) if sign not in text and quote(sign) not in text)
-    kept: list[str] = []
+    verbatim: list[str] = []
 
-    def keep(match: re.Match[str]) -> str:
-        kept.append(match[0])
-        return f"{sign}{len(kept) - 1}{sign}"
+    def to_placeholder(match: re.Match[str]) -> str:
+        verbatim.append(match[0])
+        return f"{sign}{len(verbatim) - 1}{sign}"
 
-    rendered = _markdown.render(_AS_WRITTEN.sub(keep, text))
+    rendered = _markdown.render(_AS_WRITTEN.sub(to_placeholder, text))
     clean = nh3.clean(rendered, tags=_TAGS, attributes=_ATTRIBUTES, url_schemes={"http", "https"})
-    in_address = re.sub(
-        f"{quote(sign)}(\\d+){quote(sign)}", lambda match: quote(kept[int(match[1])], safe="/$*"), clean
+
+    # Restore them: quoted in URLs, rendered in running text (even parts), and escaped in code and tags (odd parts).
+    with_urls = re.sub(
+        f"{quote(sign)}(\\d+){quote(sign)}", lambda match: quote(verbatim[int(match[1])], safe="/$*"), clean
     )
-    mark = re.compile(f"{sign}(\\d+){sign}")
-    parts = _CODE_OR_TAG.split(in_address)
-    parts[::2] = [mark.sub(lambda match: _formula(kept[int(match[1])]), part) for part in parts[::2]]
-    parts[1::2] = [mark.sub(lambda match: escape(kept[int(match[1])]), part) for part in parts[1::2]]
+    placeholder = re.compile(f"{sign}(\\d+){sign}")
+    parts = _CODE_OR_TAG.split(with_urls)
+    parts[::2] = [placeholder.sub(lambda match: _formula(verbatim[int(match[1])]), part) for part in parts[::2]]
+    parts[1::2] = [placeholder.sub(lambda match: escape(verbatim[int(match[1])]), part) for part in parts[1::2]]
     return Markup("".join(parts))
 
 
 def formulas(text: str) -> Markup:
-    """Text as it is, with its formulas drawn."""
-    parts, end = list[str](), 0
+    """Escape plain text and render only its formulas."""
+    parts: list[str] = []
+    end = 0
     for match in _AS_WRITTEN.finditer(text):
         parts += [escape(text[end : match.start()]), _formula(match[0])]
         end = match.end()
@@ -128,8 +137,12 @@ def _formula(text: str) -> str:
 
 
 def _emphasis(state: StateInline, silent: bool) -> bool:
-    """As in CommonMark, but `_` is a letter, and nothing begins behind one or a bracket: 5*4*3 and (a)*(b)*(c) are products."""
-    start, before = state.pos, len(state.delimiters)
+    """Parse emphasis as in CommonMark, except that `_` is literal.
+
+    Emphasis also cannot open after a letter, digit or closing bracket: 5*4*3 and (a)*(b)*(c) are products.
+    """
+    start = state.pos
+    before = len(state.delimiters)
     if state.src[start] != "*" or not tokenize(state, silent):
         return False
     if start and re.match(r"[0-9A-Za-z)\]}]", state.src[start - 1]):
@@ -139,44 +152,54 @@ def _emphasis(state: StateInline, silent: bool) -> bool:
 
 
 def _table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
-    """As on GitHub, but a row with more cells than the header makes it no table: the last ones would be left out."""
-    cells = lambda line: re.sub(r"^\||\|$", "", getLine(state, line).strip()).count("|")
+    """Parse a GitHub-style table, unless a row has more cells than the header, because those would be dropped."""
+
+    def count_separators(line: int) -> int:
+        return re.sub(r"^\||\|$", "", getLine(state, line).strip()).count("|")
+
     if start + 2 < end and re.fullmatch(r"[-:|\s]+", getLine(state, start + 1)):
         for line in range(start + 2, end):
             if state.isEmpty(line):
                 break
-            if cells(line) > cells(start):
+            if count_separators(line) > count_separators(start):
                 return False
     return table(state, start, end, silent)
 
 
-def _code(_: Any, tokens: Sequence[Token], at: int, *__: Any) -> str:
-    """A block of code under what stands beside its fence: the language, or more."""
-    info = tokens[at].info.strip()
+def _code(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
+    """Render a fenced code block, with its info string (usually the language) above it."""
+    info = tokens[index].info.strip()
     label = f'<span class="hint">{escape(info)}</span>\n' if info else ""
-    return f"<pre>{label}<code>{escape(tokens[at].content)}</code></pre>\n"
+    return f"<pre>{label}<code>{escape(tokens[index].content)}</code></pre>\n"
 
 
-def _image(_: Any, tokens: Sequence[Token], at: int, *__: Any) -> str:
-    """A picture of the project. Others are links with the alternative text: pages load nothing from elsewhere."""
-    address, title = str(tokens[at].attrs["src"]), str(tokens[at].attrs.get("title", ""))
+def _image(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
+    """Render a project image inline. External images become links, so that pages load nothing from other sites."""
+    token = tokens[index]
+    address = str(token.attrs["src"])
+    title = str(token.attrs.get("title", ""))
     if is_picture(address):
-        about = escape(tokens[at].content) or t("Picture")
-        return f'<a class="picture" href="/{address}"><img src="/{address}" alt="{about}"></a>'
-    if address.startswith(("http://", "https://")) and tokens[at].content.strip():
-        return f'<a class="image" href="{escape(address)}" title="{escape(title)}">{escape(tokens[at].content)}</a>'
-    title = f' "{tokens[at].attrs["title"]}"' if "title" in tokens[at].attrs else ""
-    return escape(f"![{tokens[at].content}]({tokens[at].attrs['src']}{title})")
+        alt_text = escape(token.content) or t("Picture")
+        return f'<a class="picture" href="/{address}"><img src="/{address}" alt="{alt_text}"></a>'
+    if address.startswith(("http://", "https://")) and token.content.strip():
+        return f'<a class="image" href="{escape(address)}" title="{escape(title)}">{escape(token.content)}</a>'
+    title = f' "{token.attrs["title"]}"' if "title" in token.attrs else ""
+    return escape(f"![{token.content}]({token.attrs['src']}{title})")
 
 
-def _list(_: Any, tokens: Sequence[Token], at: int, *__: Any) -> str:
-    """A list whose marks are those of the text: a line of a sum may begin with + or -."""
-    name = {"+": "plus", "-": "minus"}.get(tokens[at].markup)
-    return f'<ul class="{name}">\n' if name else "<ul>\n"
+def _list(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
+    """Open a bullet list that keeps its markers, because a line of a calculation may start with + or -."""
+    name = {"+": "plus", "-": "minus"}.get(tokens[index].markup)
+    if name:
+        return f'<ul class="{name}">\n'
+    return "<ul>\n"
 
 
-def _entry(_: Any, tokens: Sequence[Token], at: int, *__: Any) -> str:
-    return f'<li value="{tokens[at].info}">' if tokens[at].info else "<li>"
+def _entry(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
+    number = tokens[index].info
+    if number:
+        return f'<li value="{number}">'
+    return "<li>"
 
 
 _markdown = MarkdownIt("commonmark", {"html": False, "breaks": True}).enable(["table", "strikethrough"])

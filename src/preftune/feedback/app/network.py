@@ -1,4 +1,4 @@
-"""People at other computers and phones in the network judge: a second server beside the app, which has the pages to judge and no others."""
+"""Annotation from other devices on the local network, through a second server that has only the annotation pages."""
 
 from __future__ import annotations
 
@@ -16,39 +16,39 @@ from preftune.feedback.app.below import PROJECTS, answer_below, project_in
 from preftune.feedback.database import set_setting, setting
 
 OPEN = "people in the network judge"
-"""The setting of a project that says so, also after the app was started again."""
+"""The project setting that keeps network access on across restarts."""
 VIRTUAL = ("docker", "br-", "veth", "virbr", "vmnet", "vEthernet")
-"""How the connections begin that lead to no other machine."""
+"""Name prefixes of virtual interfaces, which do not lead to other machines."""
 
 
 def own_addresses() -> list[str]:
-    """This machine's addresses in its networks. Those that the whole internet can reach are left out."""
+    """Return this machine's IPv4 addresses on local networks. Public addresses are excluded."""
     import psutil
 
-    working = {name for name, state in psutil.net_if_stats().items() if state.isup}
-    found = []
-    for name, addresses in psutil.net_if_addrs().items():
-        for one in addresses:
-            if one.family == socket.AF_INET and name in working and not name.startswith(VIRTUAL):
-                address = ipaddress.ip_address(one.address)
+    active_interfaces = {name for name, state in psutil.net_if_stats().items() if state.isup}
+    private = []
+    for name, bindings in psutil.net_if_addrs().items():
+        for binding in bindings:
+            if binding.family == socket.AF_INET and name in active_interfaces and not name.startswith(VIRTUAL):
+                address = ipaddress.ip_address(binding.address)
                 if not (address.is_global or address.is_loopback or address.is_link_local):
-                    found.append(one.address)
-    return found
+                    private.append(binding.address)
+    return private
 
 
 class Listener:
-    """The second server: it listens while a project is open to the network."""
+    """The second server, which listens while at least one project is open to the network."""
 
     def __init__(self, port: int) -> None:
         self.open: dict[str, ASGIApp] = {}
-        """The pages to judge of these projects, by name; also by an empty one those of the project that needs no name."""
+        """The annotation apps of the open projects, by name. The default project is also under an empty name."""
         self._port = port
         self._addresses: list[str] = []
         self._running: tuple[object, threading.Thread] | None = None
         self._lock = threading.Lock()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Hand a request on to its project."""
+        """Dispatch a request to its project."""
         name = project_in(scope["path"])
         if name in self.open:
             await answer_below(f"{PROJECTS}{name}" if name else "", self.open[name], scope, receive, send)
@@ -56,7 +56,7 @@ class Listener:
             await PlainTextResponse("This project is not open to the network.", 404)(scope, receive, send)
 
     def listen(self) -> list[str]:
-        """Listen at this machine's addresses, which change when it moves to another network, and return what links begin with."""
+        """Listen on this machine's current addresses, restarting if they have changed, and return the base URLs."""
         import uvicorn
 
         with self._lock:
@@ -65,23 +65,24 @@ class Listener:
                 fix = "Connect it to your network, such as the Wi-Fi, and try again."
                 raise UserError("this computer is in no local network", where="network", fix=fix)
             if addresses != self._addresses or self._running is None:
-                self._end()
-                sockets = [self._socket(address) for address in addresses]
+                self._shut_down()
+                sockets = [self._bind_socket(address) for address in addresses]
                 config = uvicorn.Config(
                     self, lifespan="off", log_level="warning", server_header=False, timeout_graceful_shutdown=2
                 )
                 server = uvicorn.Server(config)
                 thread = threading.Thread(target=server.run, kwargs={"sockets": sockets}, daemon=True)
                 thread.start()
-                self._running, self._addresses = (server, thread), addresses
+                self._running = (server, thread)
+                self._addresses = addresses
             return [f"http://{address}:{self._port}" for address in addresses]
 
     def stop(self) -> None:
-        """Listen no longer."""
+        """Stop listening."""
         with self._lock:
-            self._end()
+            self._shut_down()
 
-    def _socket(self, address: str) -> socket.socket:
+    def _bind_socket(self, address: str) -> socket.socket:
         try:
             return socket.create_server((address, self._port))
         except OSError:
@@ -90,7 +91,7 @@ class Listener:
                 "another program uses the app's port in the network", where=f"{address}:{self._port}", fix=fix
             ) from None
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         if self._running is not None:
             server, thread = self._running
             server.should_exit = True  # type: ignore[attr-defined]
@@ -99,10 +100,13 @@ class Listener:
 
 
 class Network:
-    """Whether others in the network may judge in a project."""
+    """The switch that opens one project to annotators on the local network."""
 
     def __init__(self, engine: Engine, app: ASGIApp, listener: Listener, *names: str) -> None:
-        self._engine, self._app, self._listener, self._names = engine, app, listener, names or ("",)
+        self._engine = engine
+        self._app = app
+        self._listener = listener
+        self._names = names or ("",)
 
     @property
     def wanted(self) -> bool:
@@ -110,7 +114,7 @@ class Network:
         return setting(self._engine, OPEN) == "yes"
 
     def switch(self, on: bool) -> None:
-        """Let people in the network judge, or only those at this machine. Raises UserError where it is in no network."""
+        """Turn network access on or off. Raises UserError if this machine is not on a local network."""
         if on:
             self.listen()
         else:
@@ -121,7 +125,8 @@ class Network:
         set_setting(self._engine, OPEN, "yes" if on else "no")
 
     def listen(self) -> list[str]:
-        """Let others in, and return what links for them begin with."""
+        """Open the project to the network and return its base URLs."""
         addresses = self._listener.listen()
         self._listener.open |= dict.fromkeys(self._names, self._app)
-        return [f"{address}{quote(PROJECTS + self._names[0]) if self._names[0] else ''}" for address in addresses]
+        prefix = quote(PROJECTS + self._names[0]) if self._names[0] else ""
+        return [f"{address}{prefix}" for address in addresses]

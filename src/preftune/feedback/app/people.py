@@ -1,4 +1,4 @@
-"""Who takes part: accounts with their roles and tasks, open links for crowds, tokens for programs, and the log of what was done."""
+"""Admin pages for accounts, roles, invitations, open links for crowdsourcing, API tokens and the audit log."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ Days = Annotated[int, Form(ge=1, le=366)]
 Tasks = Annotated[list[int] | None, Form()]
 EVENTS_A_PAGE = 100
 HERE = ("localhost", "127.0.0.1", "::1")
-"""What only this computer calls itself. Under another name a proxy leads to the app."""
+"""Names that reach only this computer. Any other host name means that a proxy is in front of the app."""
 
 
 @router.get("/admin/people")
 def show_people(request: Request, person: Reader) -> HTMLResponse:
-    """Every account."""
+    """List all accounts."""
     return _people(request, person)
 
 
@@ -41,7 +41,7 @@ def invite(
     days: Days = people.INVITED_DAYS,
     task: Tasks = None,
 ) -> HTMLResponse:
-    """Invite people, whose names stand on lines or between commas, and show their links once."""
+    """Invite people, with names separated by newlines or commas, and show their links once."""
     names = list(dict.fromkeys(names_in(name)))
     try:
         invitations = people.invite_all(
@@ -56,31 +56,35 @@ def invite(
 def let_in(
     request: Request, person: Admin, on: FormText, token: Annotated[list[str] | None, Form()] = None
 ) -> HTMLResponse:
-    """Let people in the network judge, or no longer. `token` are those of the links that the page shows: it shows them again."""
-    engine, network = engine_of(request), request.app.state.network
+    """Turn network access on or off. `token` lists the links that the page was showing, so that it shows them again."""
+    engine = engine_of(request)
+    network = request.app.state.network
     if network is None:
         raise HTTPException(404)
-    again = []
-    for one in (token or ())[: people.MOST_INVITATIONS]:
-        link = links.offer(engine, one)
-        again += [people.Invitation(link.name, one) if link is not None else people.invitation(engine, one)]
+    invitations = []
+    for link_token in (token or ())[: people.MOST_INVITATIONS]:
+        link = links.offer(engine, link_token)
+        if link is not None:
+            invitations.append(people.Invitation(link.name, link_token))
+            continue
+        invitation = people.invitation(engine, link_token)
+        if invitation:
+            invitations.append(invitation)
     try:
         network.switch(on == "yes")
         note(
             request, person, "let people in the network judge" if on == "yes" else "let nobody in the network judge", {}
         )
     except UserError as error:
-        return _people(
-            request, person, 400, invitations=[one for one in again if one], network=NetworkState(False, (), error)
-        )
-    return _people(request, person, invitations=[one for one in again if one])
+        return _people(request, person, 400, invitations=invitations, network=NetworkState(False, (), error))
+    return _people(request, person, invitations=invitations)
 
 
 @router.get("/admin/people/{other}")
 def show_person(request: Request, person: Admin, other: Id) -> HTMLResponse:
-    """One account, to change it."""
+    """Show the form that edits one account."""
     engine = engine_of(request)
-    member = next((one for one in members(engine) if one.id == other), None)
+    member = next((account for account in members(engine) if account.id == other), None)
     if member is None:
         raise HTTPException(404, "There is no such account.")
     page = {"tasks": person_tasks.task_names(engine), "chosen": person_tasks.tasks_by_person(engine).get(other, set())}
@@ -89,14 +93,14 @@ def show_person(request: Request, person: Admin, other: Id) -> HTMLResponse:
 
 @router.post("/admin/people/{other}/invite")
 def invite_again(request: Request, person: Admin, other: Id) -> HTMLResponse:
-    """Show a new link for somebody who has an account."""
+    """Show a new invitation link for an existing account."""
     invitation = people.invite_again(engine_of(request), other, person.id)
     return _people(request, person, invitations=[invitation])
 
 
 @router.post("/admin/people/{other}")
 def change(request: Request, person: Admin, other: Id, role: FormText = "", task: Tasks = None) -> Response:
-    """Change what somebody may do, and which tasks are theirs."""
+    """Change a user's role and assigned tasks."""
     people.set_role(engine_of(request), other, _role(role), person.id)
     person_tasks.set_tasks(engine_of(request), other, task or (), person.id)
     return go(f"/admin/people/{other}?saved=1")
@@ -104,14 +108,14 @@ def change(request: Request, person: Admin, other: Id, role: FormText = "", task
 
 @router.post("/admin/people/{other}/admit")
 def admit(request: Request, person: Admin, other: Id, task: Annotated[int, Form()]) -> Response:
-    """Let somebody go on who did not pass the test items of a task."""
+    """Let an annotator continue although they failed the task's gold items."""
     person_tasks.admit(engine_of(request), other, task, person.id)
     return go("/admin/people")
 
 
 @router.post("/admin/people/{other}/{action}")
 def withdraw(request: Request, person: Admin, other: Id, action: str) -> Response:
-    """Leave an annotator's judgements out, or count them again."""
+    """Exclude an annotator's annotations, or include them again."""
     if action not in ("withdraw", "restore") or other == person.id:
         raise HTTPException(422, "This account cannot be changed so.")
     people.set_disabled(engine_of(request), other, action == "withdraw", person.id)
@@ -120,7 +124,7 @@ def withdraw(request: Request, person: Admin, other: Id, action: str) -> Respons
 
 @router.get("/admin/log")
 def show_log(request: Request, person: Admin, before: Id | None = None) -> HTMLResponse:
-    """What was done, the newest first."""
+    """Show the audit log, newest first."""
     events = newest_events(engine_of(request), before, EVENTS_A_PAGE)
     return show(
         request, "log.html", person, events=events, older=events[-1].id if len(events) == EVENTS_A_PAGE else None
@@ -128,7 +132,7 @@ def show_log(request: Request, person: Admin, before: Id | None = None) -> HTMLR
 
 
 class NetworkState(NamedTuple):
-    """Whether people in the network can judge, where links for them begin, and what is wrong."""
+    """Whether network access is on, its base URLs, and any error."""
 
     on: bool
     addresses: Sequence[str] = ()
@@ -136,7 +140,7 @@ class NetworkState(NamedTuple):
 
 
 def network_state(request: Request) -> NetworkState | None:
-    """None where others can open every page already."""
+    """Return the state of network access, or None if others can already reach the whole app."""
     network = request.app.state.network
     if network is None or request.url.hostname not in HERE:
         return None
@@ -149,7 +153,7 @@ def network_state(request: Request) -> NetworkState | None:
 
 
 class ShownLink(NamedTuple):
-    """A link that a page shows once, with its QR code where a phone can open it."""
+    """A link that is shown only once, with a QR code if a phone can open it."""
 
     name: str
     address: str
@@ -159,23 +163,24 @@ class ShownLink(NamedTuple):
 
 
 def outside(request: Request, path: str, network: NetworkState | None) -> tuple[str, bool]:
-    """The address of a page as others open it, and whether they can."""
+    """Return the URL of a page for other devices, and whether they can reach it."""
     if network is not None and network.addresses:
         return network.addresses[0] + path, True
     return str(request.base_url).rstrip("/") + path, network is None
 
 
 def shown(request: Request, invitation: Invitation, network: NetworkState | None) -> ShownLink:
-    """The link of an invitation. Who does more than judge can open it at this computer only."""
-    judges = invitation.role in people.JUDGES
-    address, opens = outside(
-        request, f"/join/{invitation.token}", network if judges or network is None else NetworkState(False)
-    )
-    return ShownLink(invitation.name, address, invitation.token, judges, code_of(address) if opens else None)
+    """Build the link for an invitation. The second server is for annotators; other roles must use this computer."""
+    is_annotator = invitation.role in people.JUDGES
+    if network is not None and not is_annotator:
+        network = NetworkState(False)
+    address, is_reachable = outside(request, f"/join/{invitation.token}", network)
+    qr_code = code_of(address) if is_reachable else None
+    return ShownLink(invitation.name, address, invitation.token, is_annotator, qr_code)
 
 
 def code_of(address: str) -> Markup:
-    """An address as a QR code."""
+    """Render a URL as an inline SVG QR code."""
     return Markup(segno.make(address, micro=False).svg_inline(scale=4, light="#fff"))
 
 
@@ -189,19 +194,17 @@ def _people(
     request: Request, person: Person, status: int = 200, *, invitations: list[Invitation] | None = None, **values: Any
 ) -> HTMLResponse:
     engine = engine_of(request)
-    found, tasks = members(engine), person_tasks.task_names(engine)
-    off = [one.id for one in found if one.disabled]
+    accounts = members(engine)
+    tasks = person_tasks.task_names(engine)
+    assigned_tasks = {}
+    for person_id, task_ids in person_tasks.tasks_by_person(engine).items():
+        assigned_tasks[person_id] = [tasks[task_id] for task_id in task_ids if task_id in tasks]
     page: dict[str, Any] = {
-        "members": [one for one in found if one.link is None],
-        "from_links": sum(one.link is not None for one in found),
-        "only": {
-            one: [tasks[task] for task in mine if task in tasks]
-            for one, mine in person_tasks.tasks_by_person(engine).items()
-        },
+        "members": [account for account in accounts if account.link is None],
+        "from_links": sum(account.link is not None for account in accounts),
+        "only": assigned_tasks,
         "tasks": tasks,
-        "affected": affected_runs(request.app.state.runs, project_id(engine), people.judgements_by(engine, *off))
-        if off
-        else [],
+        "affected": [],
         "network": network_state(request),
         "stopped": person_tasks.stopped(engine),
         "days": people.INVITED_DAYS,
@@ -209,26 +212,31 @@ def _people(
         "typed": "",
         "error": None,
     }
+    withdrawn = [account.id for account in accounts if account.disabled]
+    if withdrawn:
+        page["affected"] = affected_runs(
+            request.app.state.runs, project_id(engine), people.judgements_by(engine, *withdrawn)
+        )
     page |= values
-    page["links"] = [shown(request, one, page["network"]) for one in invitations or ()]
+    page["links"] = [shown(request, invitation, page["network"]) for invitation in invitations or ()]
     return show(request, "people.html", person, status, **page)
 
 
 @router.get("/api")
 def show_tokens(request: Request, person: Admin) -> HTMLResponse:
-    """Every token."""
+    """List all API tokens."""
     return _tokens(request, person)
 
 
 @router.post("/api/tokens")
 def make_token(request: Request, person: Admin, name: FormText = "") -> HTMLResponse:
-    """Make a token, and show it once."""
+    """Create an API token and show it once."""
     return _tokens(request, person, name=name, token=people.create_token(engine_of(request), name, person.id))
 
 
 @router.post("/api/tokens/{token}/revoke")
 def revoke(request: Request, person: Admin, token: Id) -> Response:
-    """End a token."""
+    """Revoke an API token."""
     people.revoke_token(engine_of(request), token, person.id)
     return go("/api")
 
@@ -245,7 +253,7 @@ def _tokens(request: Request, person: Person, **new: Any) -> HTMLResponse:
 
 @router.get("/links")
 def show_links(request: Request, person: Admin) -> HTMLResponse:
-    """Every open link, and who came by it."""
+    """List all open links and who joined through them."""
     return _links(request, person)
 
 
@@ -260,13 +268,21 @@ def make_link(
     days: Days = INVITED_DAYS,
     task: Tasks = None,
 ) -> HTMLResponse:
-    """Make a link, and show it once."""
+    """Create an open link and show it once."""
     typed = {"name": name, "places": places, "wanted": wanted, "code": code}
     try:
-        numbers = {"places": _whole(places), "wanted": _whole(wanted) if wanted.strip() else None}
+        place_count = _whole(places)
+        quota = _whole(wanted) if wanted.strip() else None
         token = links.open_link(
-            engine_of(request), name, person.id, of_tasks=task or (), code=code, days=days, **numbers
-        )  # type: ignore[arg-type]
+            engine_of(request),
+            name,
+            person.id,
+            of_tasks=task or (),
+            code=code,
+            days=days,
+            places=place_count,
+            wanted=quota,
+        )
     except UserError as error:  # what was typed stays in the form
         return _links(request, person, 400, typed=typed, error=error)
     return _links(request, person, invitation=people.Invitation(name, token))
@@ -274,13 +290,13 @@ def make_link(
 
 @router.post("/links/{link}/{action}")
 def close_link(request: Request, person: Admin, link: Id, action: Literal["close", "open"]) -> Response:
-    """Let nobody join by a link any more, or open it again."""
+    """Close an open link to new people, or reopen it."""
     links.set_closed(engine_of(request), link, action == "close", person.id)
     return go("/links")
 
 
 def completed(request: Request, person: Person, nothing_left: bool = False) -> HTMLResponse | None:
-    """The page with the completion code, for who came by an open link and has judged enough; None for everybody else."""
+    """Render the completion code for a crowd worker who has met their quota. Returns None for everyone else."""
     share = links.share(engine_of(request), person.id, nothing_left)
     if share is None or not (share.complete or nothing_left):
         return None
@@ -288,10 +304,10 @@ def completed(request: Request, person: Person, nothing_left: bool = False) -> H
 
 
 def _whole(text: str) -> int:
+    if not text.strip():
+        raise UserError("a value is missing", where="link")
     if not (text.strip().isdigit() and text.isascii() and len(text) < 10):
-        raise UserError(
-            "a value is missing" if not text.strip() else "a number is too small or too large", where="link"
-        )
+        raise UserError("a number is too small or too large", where="link")
     return int(text)
 
 
@@ -306,6 +322,7 @@ def _links(
         "typed": typed,
         "days": INVITED_DAYS,
     }
-    page["network"] = network = network_state(request)
+    network = network_state(request)
+    page["network"] = network
     page["link"] = invitation and shown(request, invitation, network)
     return show(request, "links.html", person, status, **page | {"error": None} | values)

@@ -1,9 +1,9 @@
-"""Where the lead of a project lands: what brings it on, how far the work is, and when it may end."""
+"""The project overview: suggested next steps, annotation progress and the expected completion date."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -37,7 +37,7 @@ WAY = {
 
 @router.get("")
 def project(request: Request, person: Reader) -> Response:
-    """What to do next, and all progress."""
+    """Show the next steps and the project's progress."""
     engine = engine_of(request)
     addresses: set[str] = request.app.state.addresses
     tasks = task_progress(engine)
@@ -46,11 +46,18 @@ def project(request: Request, person: Reader) -> Response:
     joined, invited = team(engine)
     state = state_of(request.app.state, tasks, joined + invited)
     steps = {name: address for name, address in WAY.items() if address in addresses}
-    now, found = datetime.now(), pace(engine)
-    joined = max(joined, len(found.people))
+    now = datetime.now()
+    current_pace = pace(engine)
+    joined = max(joined, len(current_pace.people))
     missing = {task.id: task.needed - task.done for task in tasks}
-    left, judging = sum(missing.values()), seconds_left(found, missing)
-    end = expected_end(found.recent, left) if left else None
+    left = sum(missing.values())
+    remaining_seconds = seconds_left(current_pace, missing)
+    end = expected_end(current_pace.recent, left) if left else None
+    soonest = latest = None
+    if end:
+        soonest = now + timedelta(days=end.soonest)
+        if end.latest is not None and end.latest < 1000:
+            latest = now + timedelta(days=end.latest)
     todo = _open_to(person, state)
     if todo and todo[0].page == "/train":
         measure_ahead(request)
@@ -65,53 +72,57 @@ def project(request: Request, person: Reader) -> Response:
         state=state,
         steps=steps,
         left=left,
-        pace=found,
+        pace=current_pace,
         done=_done(state, joined),
         todo=todo,
-        minutes=judging / 60,
-        seconds=judging / (left or 1),
-        most=max(count for _, count in found.days),
+        minutes=remaining_seconds / 60,
+        seconds=remaining_seconds / (left or 1),
+        most=max(count for _, count in current_pace.days),
         written=written,
         doubts=doubts,
         second_half=describe_second_half(state.held_out),
         projects=request.app.state.projects,
-        soonest=now + timedelta(days=end.soonest) if end else None,
-        latest=now + timedelta(days=end.latest) if end and end.latest is not None and end.latest < 1000 else None,
+        soonest=soonest,
+        latest=latest,
     )
 
 
 def _open_to(person: Person, state: ProjectState) -> list[Step]:
-    """The next steps, the most important first. Who only looks at the project is led to what there is to see."""
+    """Return the next steps, most important first. Viewers get only a link to the comparison or the results."""
     if person.role == "admin":
         return [*next_steps(state)]
-    name, page = ("compare", "/compare") if state.model and "/compare" in state.pages else ("results", "/admin")
-    return [Step(name, page, {"n": state.judged, "model": state.model.title if state.model else ""})]
+    values = {"n": state.judged, "model": state.model.title if state.model else ""}
+    if state.model and "/compare" in state.pages:
+        return [Step("compare", "/compare", values)]
+    return [Step("results", "/admin", values)]
 
 
 def _done(state: ProjectState, joined: int) -> set[str]:
-    """The steps that are behind the project."""
+    """Return the names of the steps that the project has completed."""
     trained = state.model is not None or state.drawn is not None
-    begun, said = any(task.items for task in state.tasks), state.compared.verdict if state.compared else None
+    has_items = any(task.items for task in state.tasks)
+    opinion = state.compared.verdict if state.compared else None
     states = {
-        "data": begun,
+        "data": has_items,
         "people": joined > 0,
-        "judge": begun and not state.left,
+        "judge": has_items and not state.left,
         "results": trained,
         "train": trained,
-        "compare": said is not None and said.verdict.state != "open",
+        "compare": opinion is not None and opinion.verdict.state != "open",
     }
     return {name for name, done in states.items() if done}
 
 
 FIRST = 50
-"""So many judged questions are enough for a first model; several votes on one are no more questions."""
-NEW, GROWTH = 16, 0.25
-"""A second round needs so many new questions to learn from (of 20 that are judged, four test the model), and so many judgements of them for
-each one that the model has learned from."""
+"""Annotated questions that suffice for a first model. Several votes on one question count once."""
+NEW = 16
+"""New training questions that a second round needs. Of 20 annotated questions, four are held out."""
+GROWTH = 0.25
+"""New annotations that a second round needs, as a fraction of those that the model was trained on."""
 
 
 class Step(NamedTuple):
-    """Something to do. Its `name` says which sentence of `next_step.html` it is, and `values` are in that."""
+    """A suggested action. `name` selects a sentence in `next_step.html`, and `values` fill its placeholders."""
 
     name: str
     page: str
@@ -124,69 +135,74 @@ class ProjectState:
 
     tasks: Sequence[TaskProgress]
     people: int = 0
-    """Who takes part or is invited."""
+    """The number of people who have joined or are invited."""
     running: Entry | None = None
-    """The training or other job that the computer works on."""
+    """The training run or other job in progress."""
     broken: Entry | None = None
-    """What ran last, if it did not come to its end."""
+    """The most recent job, if it failed, crashed or was stopped."""
     model: Entry | None = None
-    """The newest model that learned from these judgements."""
+    """The newest language model trained on this project's annotations."""
     drawn: Entry | None = None
-    """The newest image model that learned from these judgements."""
+    """The newest diffusion model trained on this project's annotations."""
     new: int = 0
-    """Questions that were judged since, and that a next model would learn from."""
+    """The number of questions annotated since `model` that a new model would be trained on."""
     growth: float = 0
-    """Their judgements, for each one that it learned from."""
+    """Their annotations, as a fraction of those that `model` was trained on."""
     compared: Comparison | None = None
-    """Its answers beside those from before the training."""
+    """The before-and-after comparison of `model`."""
     held_out: Mapping[str, Any] = field(default_factory=dict)
-    """What the newest training on these judgements, also of a reward model, measured on others."""
+    """The held-out metrics of the newest run on these annotations, which may be a reward model."""
     pages: frozenset[str] = field(default_factory=frozenset)
-    """Addresses that are there."""
+    """The routes that this app serves."""
 
     @property
     def left(self) -> int:
-        """Judgements that are still to be made."""
+        """The number of annotations still needed."""
         return sum(task.needed - task.done for task in self.tasks)
 
     @property
     def judged(self) -> int:
-        """Judgements that are there."""
+        """The number of annotations made."""
         return sum(task.done for task in self.tasks)
 
     @property
     def votes(self) -> TaskProgress | None:
-        """How many of the votes on the model's answers are there."""
+        """The progress of the task that compares the model's answers."""
         name = task_name(self.model.name) if self.model else None
         return next((task for task in self.tasks if task.name == name), None)
 
 
 def state_of(app: Any, tasks: Sequence[TaskProgress], people: int) -> ProjectState:
-    """The project as it is now; `app` is the app's state."""
-    engine, runs, project = app.engine, app.runs, project_id(app.engine)
-    found = entries(runs)
-    models = [one for one in found if one.state == "finished" and learned(one, project)]
-    last, drawn = (last_training(engine, models, kind) for kind in ("answers", "draws"))
-    return ProjectState(
+    """Load the project's current state. `app` is the FastAPI app's `state`."""
+    engine = app.engine
+    project_key = project_id(engine)
+    jobs = entries(app.runs)
+    models = [job for job in jobs if job.state == "finished" and learned(job, project_key)]
+    last = last_training(engine, models, "answers")
+    last_diffusion = last_training(engine, models, "draws")
+    first_active = next((job for job in jobs if job.active), None)
+    interrupted = None
+    if jobs and jobs[0].job and jobs[0].state in ("failed", "crashed", "stopped"):
+        interrupted = jobs[0]
+    state = ProjectState(
         tasks,
         people,
-        running=next(
-            (one for one in found if one.state == "running"), next((one for one in found if one.active), None)
-        ),
-        broken=found[0] if found and found[0].job and found[0].state in ("failed", "crashed", "stopped") else None,
-        model=last.model if last else None,
-        drawn=drawn.model if drawn else None,
-        new=last.new if last else 0,
-        growth=last.growth if last else 0,
-        compared=comparison(engine, runs, last.model.name) if last else None,
+        running=next((job for job in jobs if job.state == "running"), first_active),
+        broken=interrupted,
+        drawn=last_diffusion.model if last_diffusion else None,
         held_out=models[0].held_out if models else {},
         pages=frozenset(app.addresses),
     )
+    if not last:
+        return state
+    compared = comparison(engine, app.runs, last.model.name)
+    return replace(state, model=last.model, new=last.new, growth=last.growth, compared=compared)
 
 
 def next_steps(now: ProjectState) -> Iterator[Step]:
-    """What the lead can do, the most important first. Nothing is named that would only wait for the job that runs."""
-    judged, enough = now.judged, sum(task.done / task.overlap for task in now.tasks) >= FIRST
+    """Yield what the project lead can do, most important first. Steps that would wait for a running job are omitted."""
+    judged = now.judged
+    enough = sum(task.done / task.overlap for task in now.tasks) >= FIRST
     if not any(task.items for task in now.tasks):
         yield Step("data", "/begin")
         return
@@ -214,21 +230,22 @@ def next_steps(now: ProjectState) -> Iterator[Step]:
 
 
 def _after_training(now: ProjectState, model: Entry, may_train: bool) -> Iterator[Step]:
-    """Find out whether the model got better, then use it or train another one."""
-    run, said = quote(model.name), now.compared.verdict if now.compared else None
+    """Yield the steps after training: find out whether the model improved, then use it or train another one."""
+    run = quote(model.name)
+    opinion = now.compared.verdict if now.compared else None
     if now.compared is None:
         yield Step("compare", f"/compare?run={run}", {"model": model.title})
     elif now.compared.new:
         yield Step("decide", f"/compare?run={run}", {"model": model.title})
     if may_train and now.new >= NEW and now.growth >= GROWTH:
         yield Step("again", "/train", {"n": now.new, "model": model.title})
-    if now.compared is None or now.compared.new or now.left or said is None:
+    if now.compared is None or now.compared.new or now.left or opinion is None:
         return
     if now.compared.warning:
         yield Step("bad", f"/compare?run={run}#questions", {"model": model.title})
-    elif said.verdict.state == "better":
+    elif opinion.verdict.state == "better":
         yield Step("use", f"/take?run={run}", {"model": model.title})
-    elif said.verdict.state == "open" and 0 < (said.verdict.needed or 0) <= QUESTIONS[-1]:
-        yield Step("ask", f"/compare?run={run}&again=1", {"n": said.verdict.needed, "model": model.title})
-    elif said.verdict.state != "equal":
+    elif opinion.verdict.state == "open" and 0 < (opinion.verdict.needed or 0) <= QUESTIONS[-1]:
+        yield Step("ask", f"/compare?run={run}&again=1", {"n": opinion.verdict.needed, "model": model.title})
+    elif opinion.verdict.state != "equal":
         yield Step("lost", f"/compare?run={run}&only=worse#questions", {"model": model.title})

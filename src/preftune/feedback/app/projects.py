@@ -1,4 +1,7 @@
-"""Several projects in one app: the one that the command names needs no name in its addresses, each other one answers below its own."""
+"""Several projects in one server.
+
+The default project, which the command line names, is served at the root. The others are under `/projects/NAME`.
+"""
 
 from __future__ import annotations
 
@@ -31,39 +34,46 @@ from preftune.language import t
 from preftune.runs.durable import explained
 
 router = APIRouter()
-TITLE, MADE = "title", "projects made here"
-"""Settings of a project: what people call it, and the folders of those that were made from it in the browser."""
+TITLE = "title"
+MADE = "projects made here"
+"""The project setting that lists the folders of the projects created from it in the browser."""
 DELETED = "deleted-projects"
-"""The folder beside the projects into which those are moved that somebody deletes."""
+"""The folder, next to the projects, into which deleted projects are moved."""
 OWN = (FILE, known.FOLDER, "uploads", "runs")
-"""How the names begin of what lies in the folder of a project."""
+"""Name prefixes of the files that belong in a project's folder."""
 LONGEST = 60
-"""Characters of a project's name."""
+"""Maximum length of a project's title, in characters."""
 
 
 class Projects:
-    """The projects in one folder, each with an app that is made when somebody opens it.
+    """An ASGI app for the projects in one folder. Each project's app is created when it is first opened.
 
-    On one's own computer they are all that lie there. A server has those that were made in the browser, and no others: who runs it may
-    not know that they are there.
+    On a personal computer, all projects in the folder are served. A shared server serves only those created in the
+    browser, because its operator may not know that the others are there.
     """
 
     def __init__(self, engine: Engine, make: Callable[[Engine, Path | None, str], FastAPI], port: int | None) -> None:
         file = Path(str(engine.url.database))
         self.alone = engine.url.get_backend_name() != "sqlite" or file.name != FILE
-        """Whether the project is no folder but in PostgreSQL, or a backup: then there are no others."""
+        """Whether this is the only project, because it is in PostgreSQL or a backup file rather than a folder."""
         folder = file.parent if file.parent.name else file.parent.resolve()
-        self.local, self.listener = port is not None, Listener(port or 0)
-        self._folder, self._home, self._make = folder.parent, folder.name, make
+        self.local = port is not None
+        self.listener = Listener(port or 0)
+        self._folder = folder.parent
+        self._home = folder.name
+        self._make = make
         self._lock = threading.RLock()
         self._apps: dict[str, FastAPI] = {}
         self._engine = engine
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Hand a request on to its project."""
+        """Dispatch a request to its project."""
         name = project_in(scope.get("path", ""))
         try:
-            app = self._apps[name] if name in self._apps else await run_in_threadpool(self.app, name)
+            if name in self._apps:
+                app = self._apps[name]
+            else:
+                app = await run_in_threadpool(self.app, name)
         except UserError as error:
             await PlainTextResponse(str(error), 404)(scope, receive, send)
             return
@@ -71,63 +81,70 @@ class Projects:
 
     @property
     def routes(self) -> list[BaseRoute]:
-        """Those of the project that needs no name."""
+        """The routes of the default project."""
         return self.app("").routes
 
     def names(self) -> list[str]:
-        """The folders of all projects; an empty name first, for the one that needs none."""
+        """Return the folder names of all projects, starting with an empty name for the default project."""
         if self.alone:
             return [""]
-        made = json.loads(setting(self._engine, MADE) or "[]")
-        there = {file.parent.name for file in self._folder.glob(f"*/{FILE}") if self.local or file.parent.name in made}
-        return ["", *sorted(name for name in there - {self._home} if not name.startswith("."))]
+        created = json.loads(setting(self._engine, MADE) or "[]")
+        on_disk = (file.parent.name for file in self._folder.glob(f"*/{FILE}"))
+        served = {name for name in on_disk if self.local or name in created}
+        return ["", *sorted(name for name in served - {self._home} if not name.startswith("."))]
 
     def app(self, name: str) -> FastAPI:
-        """The app of a project. Raises UserError where there is none of this name, or it cannot be opened."""
+        """Return a project's app. Raises UserError if the project does not exist or cannot be opened."""
         with self._lock:
-            name = "" if name == self._home else name
+            if name == self._home:
+                name = ""
             if name not in self._apps:
                 if name not in self.names():
                     raise UserError("there is no such project", where=name)
                 folder = self._folder / name
-                runs = folder / "runs"  # one that was begun in a terminal shares those of its neighbours
+                runs = folder / "runs"  # a project created on the command line has none, and uses the shared one
                 engine = open_database(str(folder)) if name else self._engine
                 self._apps[name] = self._make(engine, runs if name and runs.is_dir() else None, name)
             return self._apps[name]
 
     def names_of(self, name: str) -> tuple[str, ...]:
-        """All names under which a project answers."""
-        return (name,) if name or self.alone else ("", self._home)
+        """Return all names under which a project is served."""
+        if name or self.alone:
+            return (name,)
+        return ("", self._home)
 
     def title(self, name: str) -> str:
-        """What people call a project."""
+        """Return a project's display name."""
         return setting(self.app(name).state.engine, TITLE) or name or self._home
 
     def headline(self, name: str) -> str:
-        """The same where there are several projects; else empty."""
+        """Return a project's title if there are several projects, otherwise an empty string."""
         return self.title(name) if len(self.names()) > 1 else ""
 
     def create(self, title: str) -> str:
-        """A new project with a folder for its runs. Returns its name."""
+        """Create a project with a folder for its runs, and return its name."""
         folder = new_folder(self._folder, title)
         (folder / "runs").mkdir()
         set_setting(open_database(str(folder)), TITLE, title)
-        made = json.loads(setting(self._engine, MADE) or "[]")
-        set_setting(self._engine, MADE, json.dumps([*made, folder.name]))
+        created = json.loads(setting(self._engine, MADE) or "[]")
+        set_setting(self._engine, MADE, json.dumps([*created, folder.name]))
         return folder.name
 
     def folder(self, name: str) -> Path:
-        """Where a project lies."""
+        """Return a project's folder."""
         return self._folder / (name or self._home)
 
     def delete(self, name: str) -> Path:
-        """Move a project with all that is its own into the folder DELETED, and return where it is now. Where it was, it is one again.
+        """Move a project's folder into `TRASH_FOLDER` and return its new path. Moving it back restores the project.
 
-        The app needs the one that the command names, so an empty one takes its place. Raises UserError where anything else would go, too.
+        The server needs a default project, so an empty one replaces it. Raises UserError if the folder also contains
+        files that do not belong to the project.
         """
         with self._lock, explained("moving the project", self.folder(name)):
-            folder, old = self.folder(name), self.app(name).state
-            if active := next((one for one in entries(old.runs) if one.active), None):
+            folder = self.folder(name)
+            old = self.app(name).state
+            active = next((job for job in entries(old.runs) if job.active), None)
+            if active:
                 raise UserError(
                     t("{name} is still going on", name=active.title), fix="Stop it on the page Models first."
                 )
@@ -135,26 +152,27 @@ class Projects:
                 raise UserError(
                     "Preftune was started in the folder of the project", fix="Start it in another folder first."
                 )
-            if strange := [file.name for file in folder.iterdir() if not file.name.startswith((".", *OWN))]:
+            foreign = [file.name for file in folder.iterdir() if not file.name.startswith((".", *OWN))]
+            if foreign:
                 fix = "Move them elsewhere first."
                 raise UserError(
-                    t("other files are in the folder of the project: {names}", names=", ".join(strange[:5])), fix=fix
+                    t("other files are in the folder of the project: {names}", names=", ".join(foreign[:5])), fix=fix
                 )
             if old.network:
                 old.network.switch(False)
-            aside = new_folder(self._folder / DELETED, str(date.today())) / folder.name
-            made = setting(self._engine, MADE) or "[]"
-            with exclusive(old.engine):  # nobody votes meanwhile
-                folder.rename(aside)
+            destination = new_folder(self._folder / DELETED, str(date.today())) / folder.name
+            created = setting(self._engine, MADE) or "[]"
+            with exclusive(old.engine):  # block votes during the move
+                folder.rename(destination)
             old.engine.dispose()
             del self._apps[name]
             if not name:
                 self._engine = open_database(str(folder))
-                set_setting(self._engine, MADE, made)
-            return aside
+                set_setting(self._engine, MADE, created)
+            return destination
 
     def others(self, engine: Engine) -> Iterator[Engine]:
-        """The databases of all projects but one. Those that cannot be opened are left out."""
+        """Yield the databases of all other projects, skipping those that cannot be opened."""
         for name in self.names():
             try:
                 other = self.app(name).state.engine
@@ -165,117 +183,133 @@ class Projects:
 
 
 class Listed(NamedTuple):
-    """A project in the list."""
+    """A row in the list of projects."""
 
     title: str
     address: str = ""
     done: int = 0
     needed: int = 0
     is_open: bool = False
-    """Whether the reader is signed in there."""
+    """Whether the user is signed in to it."""
     leads: bool = False
-    """Whether the reader administers it."""
+    """Whether the user is its administrator."""
     is_here: bool = False
     error: UserError | None = None
 
 
 def _projects(request: Request) -> Projects:
-    found: Projects | None = request.app.state.projects
-    if found is None:
+    projects: Projects | None = request.app.state.projects
+    if projects is None:
         raise HTTPException(404, "This app has one project.")
-    return found
+    return projects
 
 
 @router.get("/projects")
 def look(request: Request, person: Admin, deleted: str = "") -> Response:
-    """The projects of who asks. One password opens all that have the same account."""
-    projects, here, before = _projects(request), engine_of(request), request.cookies.get(COOKIE, "")
-    found, tokens = list[Listed](), before
+    """List the user's projects. One password signs them in to every project that has the same account."""
+    projects = _projects(request)
+    current_engine = engine_of(request)
+    original_tokens = request.cookies.get(COOKIE, "")
+    tokens = original_tokens
+    listings: list[Listed] = []
     for name in projects.names():
         try:
             engine = projects.app(name).state.engine
         except UserError as error:
-            found.append(Listed(name, error=error))
+            listings.append(Listed(name, error=error))
             continue
-        if people.signed_in(engine, tokens) is None and (
-            new := people.open_as(engine, here, person.id, begin=projects.local)
-        ):
-            tokens = people.with_session(engine, tokens, new)
-        reader, tasks = people.signed_in(engine, tokens), task_progress(engine)
-        if reader or projects.local:
-            votes = sum(task.done for task in tasks), sum(task.needed for task in tasks)
-            leads = reader is not None and reader.role == "admin"
-            found.append(
-                Listed(projects.title(name), address(request, name), *votes, reader is not None, leads, engine is here)
+        if people.signed_in(engine, tokens) is None:
+            new_token = people.open_as(engine, current_engine, person.id, begin=projects.local)
+            if new_token:
+                tokens = people.with_session(engine, tokens, new_token)
+        user = people.signed_in(engine, tokens)
+        tasks = task_progress(engine)
+        if user or projects.local:
+            listing = Listed(
+                projects.title(name),
+                address(request, name),
+                done=sum(task.done for task in tasks),
+                needed=sum(task.needed for task in tasks),
+                is_open=user is not None,
+                leads=user is not None and user.role == "admin",
+                is_here=engine is current_engine,
             )
+            listings.append(listing)
     state = request.app.state
-    folder, models, jobs = projects.folder(state.name).absolute(), state.runs.absolute(), entries(state.runs)
+    folder = projects.folder(state.name).absolute()
+    runs = state.runs.absolute()
+    jobs = entries(state.runs)
     page = show(
         request,
         "projects.html",
         person,
-        projects=found,
+        projects=listings,
         here_title=projects.title(state.name),
         longest=LONGEST,
-        tasks=task_progress(here),
+        tasks=task_progress(current_engine),
         documents=len(known.documents(folder)),
-        models=sum(one.model is not None for one in jobs),
-        active=next((one for one in jobs if one.active), None),
-        runs=None if folder in models.parents else models,
+        models=sum(job.model is not None for job in jobs),
+        active=next((job for job in jobs if job.active), None),
+        runs=None if folder in runs.parents else runs,
         folder=folder,
         aside=folder.parent / DELETED,
         deleted=deleted,
         is_first=not state.name,
     )
-    if tokens != before:
+    if tokens != original_tokens:
         remember(request, page, tokens)
     return page
 
 
 @router.post("/projects")
 def create(request: Request, person: Admin, title: FormText = "") -> Response:
-    """Begin a new project, and open it."""
-    projects, engine = _projects(request), engine_of(request)
+    """Create a project and open it."""
+    projects = _projects(request)
+    engine = engine_of(request)
     name = projects.create(_title(title))
     note(request, person, "began a project", {"project": title.strip()})
-    new = projects.app(name).state.engine
-    token = people.open_as(new, engine, person.id, begin=True)
-    answer = go(address(request, name))
-    remember(request, answer, people.with_session(new, request.cookies.get(COOKIE, ""), token or ""))
-    return answer
+    new_engine = projects.app(name).state.engine
+    token = people.open_as(new_engine, engine, person.id, begin=True)
+    response = go(address(request, name))
+    remember(request, response, people.with_session(new_engine, request.cookies.get(COOKIE, ""), token or ""))
+    return response
 
 
 @router.post("/project/title")
 def rename(request: Request, person: Admin, title: FormText = "") -> Response:
-    """Call this project otherwise. Its folder keeps its name."""
+    """Change the project's title. Its folder keeps its name."""
     set_setting(engine_of(request), TITLE, _title(title))
     return go("/projects")
 
 
 @router.post("/project/delete")
 def delete(request: Request, person: Admin, title: FormText = "") -> Response:
-    """Move this project aside, for who types its name."""
-    projects, name = _projects(request), request.app.state.name
-    if title.split() != (known_as := projects.title(name)).split():
+    """Move the project to the trash folder. The user confirms by typing its title."""
+    projects = _projects(request)
+    name = request.app.state.name
+    known_as = projects.title(name)
+    if title.split() != known_as.split():
         raise UserError(
             "this is not the name of the project, so nothing was deleted", fix=t("Write: {name}", name=known_as)
         )
-    aside = projects.delete(name)
-    old = open_database(str(aside))
-    with old.begin() as connection:
+    moved_to = projects.delete(name)
+    old_engine = open_database(str(moved_to))
+    with old_engine.begin() as connection:
         log(connection, person.id, "deleted the project", {})
-    answer = go(f"{address(request, '')}projects?{urlencode({'deleted': f'{aside.parent.name}/{aside.name}'})}")
+    query = urlencode({"deleted": f"{moved_to.parent.name}/{moved_to.name}"})
+    response = go(f"{address(request, '')}projects?{query}")
     if not name:
-        new = projects.app("").state.engine
-        token = people.open_as(new, old, person.id, begin=True)
-        remember(request, answer, people.with_session(new, request.cookies.get(COOKIE, ""), token or ""))
-    old.dispose()
-    return answer
+        new_engine = projects.app("").state.engine
+        token = people.open_as(new_engine, old_engine, person.id, begin=True)
+        remember(request, response, people.with_session(new_engine, request.cookies.get(COOKIE, ""), token or ""))
+    old_engine.dispose()
+    return response
 
 
 def address(request: Request, name: str) -> str:
-    """Where a project begins, whichever one the page is of."""
-    return f"//{request.url.netloc}{quote(PROJECTS + name) if name else ''}/"
+    """Return a project's root URL. It includes the host, so that the current project's prefix is not added to it."""
+    prefix = quote(PROJECTS + name) if name else ""
+    return f"//{request.url.netloc}{prefix}/"
 
 
 def _title(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Questions to the documents of a project: a model writes them with their answers, and the lead corrects them."""
+"""Synthetic questions and answers: a model generates them from the project's documents, and the lead edits them."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from preftune.runs.durable import replace_file
 router = APIRouter(prefix="/facts/questions")
 
 FILE = "questions.jsonl"
-USUAL, MOST = 50, 300
-"""How many questions a model writes."""
+USUAL = 50
+MOST = 300
 EMPTY = 3
-"""Rows for questions of one's own."""
+"""The number of blank rows in which the user can add questions."""
 
 
 class Written(NamedTuple):
-    """A question with its answer, and the document that both are from."""
+    """A question, its reference answer, and the document that they come from."""
 
     question: str
     answer: str = ""
@@ -42,22 +42,29 @@ class Written(NamedTuple):
 
 
 def read(runs: Path, job: str) -> list[Written]:
-    """The questions of a job. Without any, the model has not written them yet."""
+    """Read a job's questions. The list is empty until the model has generated them."""
     file = _folder(runs, job) / FILE
-    rows = map(json.loads, file.read_text(encoding="utf-8").splitlines()) if file.is_file() else ()
+    if not file.is_file():
+        return []
+    rows = map(json.loads, file.read_text(encoding="utf-8").splitlines())
     return [
         Written(row["prompt"], row.get("reference_answer") or "", row.get("meta", {}).get("source", "")) for row in rows
     ]
 
 
 def _write(file: Path, questions: list[Written]) -> None:
-    answer = lambda one: {"reference_answer": one.answer} if one.answer else {}
-    rows = ({"prompt": one.question, **answer(one), "meta": {"source": one.source}} for one in questions)
-    replace_file(file, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows).encode("utf-8", "replace"))
+    lines = []
+    for question in questions:
+        row: dict[str, object] = {"prompt": question.question}
+        if question.answer:
+            row["reference_answer"] = question.answer
+        row["meta"] = {"source": question.source}
+        lines.append(json.dumps(row, ensure_ascii=False) + "\n")
+    replace_file(file, "".join(lines).encode("utf-8", "replace"))
 
 
 def copied(runs: Path, job: str, folder: Path) -> Path | None:
-    """The questions of a job as a file in another folder, so that models answer them as they are now; None where there are none."""
+    """Copy a job's questions to `folder`, so that later edits do not affect them. Returns None if there are none."""
     if not read(runs, job):
         return None
     return Path(shutil.copy(_folder(runs, job) / FILE, folder / FILE))
@@ -65,19 +72,19 @@ def copied(runs: Path, job: str, folder: Path) -> Path | None:
 
 @router.get("")
 def look(request: Request, person: Admin, job: str = "", saved: bool = False) -> Response:
-    """The form to choose a model; with a job how far it is, or what it has written."""
+    """Show the form to choose a model or, for `job`, its progress or its questions."""
     if not job:
         return _form(request, person, {})
-    found = background.job(_folder(request.app.state.runs, job))
-    if found.state != "finished":
-        return show(request, "questions_wait.html", person, job=found)
+    background_job = background.job(_folder(request.app.state.runs, job))
+    if background_job.state != "finished":
+        return show(request, "questions_wait.html", person, job=background_job)
     written = read(request.app.state.runs, job)
-    return show(request, "questions.html", person, job=found, written=written, empty=EMPTY, saved=saved)
+    return show(request, "questions.html", person, job=background_job, written=written, empty=EMPTY, saved=saved)
 
 
 @router.post("")
 async def start(request: Request, person: Starter) -> Response:
-    """Let a model write questions, in the background."""
+    """Start a background job in which a model generates questions."""
     given = texts_in(await request.form(max_files=0, max_fields=10))
     try:
         words = await run_in_threadpool(_command, request, given)
@@ -96,7 +103,8 @@ async def start(request: Request, person: Starter) -> Response:
 
 
 def _command(request: Request, given: Mapping[str, str]) -> list[str]:
-    facts, model = facts_of(request), choices.chosen_model(request.app.state.runs, given, 1)
+    facts = facts_of(request)
+    model = choices.chosen_model(request.app.state.runs, given, 1)
     if facts is None:
         raise UserError("there are no documents yet", fix="Upload some first.")
     if not model:
@@ -110,7 +118,8 @@ def _command(request: Request, given: Mapping[str, str]) -> list[str]:
 
 
 def _form(request: Request, person: Person, given: Mapping[str, str], mistake: UserError | None = None) -> Response:
-    state, status = request.app.state, 400 if mistake else 200
+    state = request.app.state
+    status = 400 if mistake else 200
     return show(
         request,
         "questions_start.html",
@@ -128,39 +137,38 @@ def _form(request: Request, person: Person, given: Mapping[str, str], mistake: U
 
 @router.post("/save")
 async def save(request: Request, person: Admin) -> Response:
-    """Keep the table as it was corrected. Rows that are not ticked and those without a question are removed."""
+    """Save the edited table. Unchecked rows and rows without a question are removed."""
     form = texts_in(await request.form(max_files=0, max_fields=5 * (MOST + 100)))
-    runs, job = request.app.state.runs, form.get("job", "")
-    numbers = [
-        int(name[9:])
-        for name in form
-        if re.fullmatch(r"question-\d{1,4}", name, re.ASCII) and form.get(f"use-{name[9:]}")
-    ]
-    fields = ("question", "answer", "source")
-    rows = [
-        Written(*(form.get(f"{field}-{number}", "").replace("\r\n", "\n").strip() for field in fields))
-        for number in numbers
-    ]
-    await run_in_threadpool(_write, _folder(runs, job) / FILE, [row for row in rows if row.question])
-    return go(f"/generate?written={job}" if form.get("then") == "answer" else f"/facts/questions?job={job}&saved=1")
+    job = form.get("job", "")
+    rows = []
+    for name in form:
+        suffix = name.removeprefix("question-")
+        if re.fullmatch(r"question-\d{1,4}", name, re.ASCII) and form.get(f"use-{suffix}"):
+            cells = [form.get(f"{field}-{int(suffix)}", "") for field in ("question", "answer", "source")]
+            rows.append(Written(*(cell.replace("\r\n", "\n").strip() for cell in cells)))
+    file = _folder(request.app.state.runs, job) / FILE
+    await run_in_threadpool(_write, file, [row for row in rows if row.question])
+    if form.get("then") == "answer":
+        return go(f"/generate?written={job}")
+    return go(f"/facts/questions?job={job}&saved=1")
 
 
 @router.post("/stop")
 def stop(request: Request, person: Admin, job: FormText) -> Response:
-    """Stop the model."""
+    """Stop the job."""
     background.stop(_folder(request.app.state.runs, job))
     return go(f"/facts/questions?job={job}")
 
 
 @router.post("/continue")
 def go_on(request: Request, person: Starter, job: FormText) -> Response:
-    """Let the model write after it was stopped."""
+    """Resume a stopped job."""
     background.go_on(_folder(request.app.state.runs, job))
     return go(f"/facts/questions?job={job}")
 
 
 def _folder(runs: Path, name: str) -> Path:
-    """The folder of a job that this page started."""
+    """Return the folder of a job that this page started, or raise a 404."""
     folder = runs / name
     if not re.fullmatch(r"questions(-\d{1,6})?", name, re.ASCII) or not (folder / JOB_FILE).is_file():
         raise HTTPException(404, "There is no such run.")

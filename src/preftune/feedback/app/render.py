@@ -1,4 +1,4 @@
-"""What all pages share: templates with every word in the reader's language, styles and scripts, and the pages that stand in the head."""
+"""Page rendering: the Jinja environment with translation, static assets, and the navigation bar."""
 
 from __future__ import annotations
 
@@ -49,48 +49,89 @@ EARLIER = {
     "imported judgements": "imported votes",
     "the item had enough judgements": "the question had enough votes",
 }
-"""Words that projects store and that pages call otherwise."""
+"""Stored wording, mapped to the wording that pages show."""
 
 ASKED = {COMPARED: "Which answer is better? ({model})", DRAWN: "Which picture is better? ({model})"}
-"""How the names of tasks begin that are about a run, and how people read them."""
+"""Name prefixes of the tasks that compare a run's outputs, mapped to their display titles."""
 
 STATIC = HERE / "static"
 
 
 @cache
 def static(name: str) -> str:
-    """The address of a file in the folder `static`."""
+    """Return the URL of a static file, with a content hash for cache busting."""
     return f"/static/{name}?{hashlib.sha256((STATIC / name).read_bytes()).hexdigest()[:12]}"
 
 
 class Assets(StaticFiles):
-    """The folder `static`. Browsers keep a file of the address that `static` gives, and ask whether another one has changed."""
+    """Serve the `static` folder. URLs with the current hash are cached forever; all others are revalidated."""
 
     def __init__(self) -> None:
         super().__init__(directory=STATIC)
 
     async def get_response(self, path: str, scope: Scope) -> Response:
-        """A file, or that it has not changed."""
-        answer = await super().get_response(path, scope)
-        newest = static(path).partition("?")[2] == scope["query_string"].decode("latin-1")
-        answer.headers["Cache-Control"] = "max-age=31536000, immutable" if newest else "no-cache"
-        return answer
+        """Return the file, or a 304 if it has not changed."""
+        response = await super().get_response(path, scope)
+        is_current = static(path).partition("?")[2] == scope["query_string"].decode("latin-1")
+        response.headers["Cache-Control"] = "max-age=31536000, immutable" if is_current else "no-cache"
+        return response
 
 
 def sentences(said: UserError | str) -> Markup:
-    """A text of the app, such as what went wrong and how to mend it, as whole sentences. Settings and commands stand as code."""
-    text = UserError(said.what, fix=said.fix).message if isinstance(said, UserError) else t(said)
-    end = "" if text.endswith(tuple(".。!！?？")) else "。" if language() == "zh" else "."
+    """Format a message, or an error with its fix, as complete sentences. Text in backticks becomes code."""
+    if isinstance(said, UserError):
+        text = UserError(said.what, fix=said.fix).message
+    else:
+        text = t(said)
+    end = ""
+    if not text.endswith(tuple(".。!！?？")):
+        end = "。" if language() == "zh" else "."
     return Markup(re.sub("`([^`]+)`", r"<code>\1</code>", f"{escape(text)}{end}"))
 
 
 @pass_context
 def titled(context: Context, name: str) -> str:
-    """The name of a task as people read it: the app gives some of them a name itself, in English, with the folder of a run."""
-    for begin, text in ASKED.items():
-        if name.startswith(begin):
-            return t(text, model=context["called"](name.removeprefix(begin).removesuffix(")")))
-    return t(name) if name in (EXAMPLE, CHAT) else name
+    """Return a task's display name. Names that the app generates are stored in English, with a run's folder name."""
+    for prefix, text in ASKED.items():
+        if name.startswith(prefix):
+            return t(text, model=context["called"](name.removeprefix(prefix).removesuffix(")")))
+    if name in (EXAMPLE, CHAT):
+        return t(name)
+    return name
+
+
+def is_busy() -> bool:
+    """Return whether the system load is so high that everything is slow."""
+    return os.getloadavg()[0] > 1.5 * (os.cpu_count() or 1)
+
+
+def _translate_output(value: Any) -> Any:
+    """Translate a `Message` again when it is output, because it may have been created in another language."""
+    if isinstance(value, Message):
+        return t(value)
+    return value
+
+
+def _translate(text: str, /, *values: Any, **fields: Any) -> str:
+    return t(EARLIER.get(text) or text, *values, **fields)
+
+
+def _escape_exactly(text: str) -> Markup:
+    """Escape text and preserve its carriage returns, which browsers would turn into newlines."""
+    return Markup(str(escape(text)).replace("\r", "&#13;"))
+
+
+def _format_day(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d", time.localtime(seconds))
+
+
+def _format_minute(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds))
+
+
+def _with_technical_term(words: str, field: str) -> Markup:
+    """Render everyday words with the field's technical term as a tooltip."""
+    return Markup('<abbr title="{}">{}</abbr>').format(field, words)
 
 
 _environment = Environment(
@@ -99,12 +140,16 @@ _environment = Environment(
     undefined=StrictUndefined,
     trim_blocks=True,
     lstrip_blocks=True,
-    finalize=lambda value: (
-        t(value) if isinstance(value, Message) else value
-    ),  # it may have been made in another language
+    finalize=_translate_output,
 )
-_environment.globals |= {"static": static, "letters": "ABCDEFGHI", "plural": plural}
-_environment.globals["t"] = lambda text, /, *values, **fields: t(EARLIER.get(text) or text, *values, **fields)
+_environment.globals |= {
+    "static": static,
+    "letters": "ABCDEFGHI",
+    "plural": plural,
+    "t": _translate,
+    "is_busy": is_busy,
+    "term": _with_technical_term,
+}
 _environment.tests["picture"] = is_picture
 _environment.filters |= {
     "markdown": markdown,
@@ -116,27 +161,14 @@ _environment.filters |= {
     "taken": taken,
     "sentences": sentences,
     "titled": titled,
+    "exact": _escape_exactly,
+    "day": _format_day,
+    "minute": _format_minute,
 }
-_environment.filters["exact"] = lambda text: Markup(
-    str(escape(text)).replace("\r", "&#13;")
-)  # browsers read a plain one as a new line
-_environment.filters["day"] = lambda seconds: time.strftime("%Y-%m-%d", time.localtime(seconds))
-_environment.filters["minute"] = lambda seconds: time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds))
-
-
-def is_busy() -> bool:
-    """Whether other programs take so much of this computer that everything here is slow."""
-    return os.getloadavg()[0] > 1.5 * (os.cpu_count() or 1)
-
-
-_environment.globals["is_busy"] = is_busy
-_environment.globals["term"] = lambda words, field: Markup('<abbr title="{}">{}</abbr>').format(
-    field, words
-)  # the word of the field
 
 
 def page(template: str, language: str, /, **values: Any) -> str:
-    """A template in a language."""
+    """Render a template in the given language."""
     gap = " " if language == "en" else ""  # between sentences
     with speaking(language):
         return _environment.get_template(template).render(gap=gap, language=language, languages=LANGUAGES, **values)
@@ -146,13 +178,13 @@ LOOKS = ("admin", "viewer")
 
 
 class Page(NamedTuple):
-    """An entry of the navigation."""
+    """An entry in the navigation bar."""
 
     address: str
     name: str
     roles: tuple[str, ...]
     parts: tuple[str, ...] = ()
-    """Where the addresses of pages begin that belong to it, besides its own."""
+    """Further URL prefixes that belong to this entry."""
 
 
 PAGES = (
@@ -167,14 +199,22 @@ PAGES = (
     Page("/admin", "Results", LOOKS, ("/summary",)),
     Page("/runs", "Models", LOOKS, ("/train", "/compare", "/try", "/take")),
 )
-"""In the order of the work."""
+"""In workflow order."""
 
 
 def pages_for(request: Request, person: Person | None) -> list[tuple[str, str, bool]]:
-    """The pages that somebody can open: address, name, and whether the page that is shown belongs to it."""
-    there = request.app.state.addresses - ({"/chat"} if len(request.app.state.speakers) < 2 else set())
-    pages = [page for page in PAGES if person is not None and person.role in page.roles and page.address in there]
+    """Return the navigation entries that the user can open, as (URL, name, whether it is the current one)."""
+    if person is None:
+        return []
+    available = request.app.state.addresses
+    if len(request.app.state.speakers) < 2:
+        available = available - {"/chat"}
+    entries = [entry for entry in PAGES if person.role in entry.roles and entry.address in available]
     path = "/judge" if request.url.path == "/" else request.url.path
-    begins = {part: page for page in pages for part in (page.address, *page.parts) if f"{path}/".startswith(f"{part}/")}
-    now = begins[max(begins, key=len)] if begins else None
-    return [(page.address, page.name, page is now) for page in pages]
+    by_prefix = {}
+    for entry in entries:
+        for prefix in (entry.address, *entry.parts):
+            if f"{path}/".startswith(f"{prefix}/"):
+                by_prefix[prefix] = entry
+    current = by_prefix[max(by_prefix, key=len)] if by_prefix else None
+    return [(entry.address, entry.name, entry is current) for entry in entries]

@@ -1,4 +1,4 @@
-"""What the judgements say, and their export; and one page of it for who decides, to print, to download, or as a link without an account."""
+"""Annotation results and their export, and a one-page summary that can be printed, downloaded or shared by link."""
 
 from __future__ import annotations
 
@@ -36,31 +36,31 @@ from preftune.feedback.tasks import additions
 
 router = APIRouter()
 open_router = APIRouter(prefix="/shared")
-"""What somebody with a link sees, without an account."""
+"""Routes for shared links, which need no account."""
 
 EXAMPLES = 5
 LONGEST = 700
-"""Characters of an answer on the page."""
+"""Maximum length of an example answer in the summary, in characters."""
 DAYS = (1, 7, 30)
-POLICY = HEADERS["Content-Security-Policy"].replace(
-    "img-src 'self'", "img-src 'self' blob:"
-)  # the script draws the chart as a picture
+# The page's script renders the chart to an image blob.
+POLICY = HEADERS["Content-Security-Policy"].replace("img-src 'self'", "img-src 'self' blob:")
 
 TABLES = {"csv": "text/csv; charset=utf-8", "xlsx": "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet"}
-"""The kinds of files with votes, by their endings."""
+"""Media types of the vote exports, by file extension."""
 
 Task = Annotated[int | None, Query(ge=1, lt=2**31)]
 
 
 @router.get("/admin")
 def overview(request: Request, person: Reader, task: Task = None) -> HTMLResponse:
-    """The results of the project, or of one of its tasks."""
+    """Show the results of the project or of one task."""
     results, is_old = newest_results(request)
     if results is None:
         return _wait(request, person)
-    report, tasks = _report_of(request, results, task), {one.id: one for one in task_progress(engine_of(request))}
+    report = _report_of(request, results, task)
+    tasks = {progress.id: progress for progress in task_progress(engine_of(request))}
     without_names = unnamed(engine_of(request), task) if UNNAMED in report.notes else []
-    headings = {one.task: _headings(request, one.task) for one in without_names}
+    headings = {entry.task: _headings(request, entry.task) for entry in without_names}
     return show(
         request,
         "results.html",
@@ -69,7 +69,7 @@ def overview(request: Request, person: Reader, task: Task = None) -> HTMLRespons
         task=task,
         is_old=is_old,
         computed=results.computed,
-        judged=[tasks[n] for n in results.tasks if n in tasks],
+        judged=[tasks[task_id] for task_id in results.tasks if task_id in tasks],
         tables=_tables(report.means),
         unnamed=without_names,
         headings=headings,
@@ -80,42 +80,45 @@ def overview(request: Request, person: Reader, task: Task = None) -> HTMLRespons
 
 
 def _wait(request: Request, person: Person | None) -> HTMLResponse:
-    """The page while the results are computed for the first time."""
+    """Render the self-refreshing page that is shown while the results are first computed."""
     page = show(request, "wait.html", person)
     page.headers["Refresh"] = "2"
     return page
 
 
 def _report_of(request: Request, results: Results, task: int | None) -> ProjectReport:
-    """The report of a task, or without one that of the project, with the names of models that people read."""
-    report = (
-        results.report if task is None else results.tasks.get(task, results.report if len(results.tasks) < 2 else None)
-    )
-    if report is None:
+    """Return the report of a task, or of the project if `task` is None, with the models' display names."""
+    if task is not None and task in results.tasks:
+        report = results.tasks[task]
+    elif task is None or len(results.tasks) < 2:
+        report = results.report
+    else:
         raise HTTPException(404, "There are no votes of this task yet.")
     return report.called(partial(choices.title, request.app.state.runs))
 
 
 def _headings(request: Request, task: int) -> list[str]:
-    """What the columns with the answers of a task were called in its file."""
-    reading = next((one.reading for one in additions(engine_of(request), task) if one.reading), {})
+    """Return the names of the response columns in the file that a task was imported from."""
+    reading = next((addition.reading for addition in additions(engine_of(request), task) if addition.reading), {})
     return [column for field, column in reading.get("columns", {}).items() if field.startswith("response_")]
 
 
 def newest_results(request: Request) -> tuple[Results | None, bool]:
-    """The newest results that there are, and whether newer ones are being computed."""
-    engine, state = engine_of(request), request.app.state
+    """Return the latest stored results, and whether newer ones are being computed."""
+    engine = engine_of(request)
+    state = request.app.state
     process = getattr(state, "computing", None)
-    ended = process and process.poll()  # first: what it made is there before it ends
-    results, now = stored(engine), state_of(engine)
-    if results is not None and results.state == now:
+    exit_code = process and process.poll()  # poll first: the process stores its results before it exits
+    results = stored(engine)
+    current_state = state_of(engine)
+    if results is not None and results.state == current_state:
         return results, False
     if is_small(engine):
         return compute(engine), False
-    if ended:
+    if exit_code:
         state.computing = None
         raise HTTPException(500, "This did not work. The terminal of the app says why.")
-    if process is None or ended is not None:
+    if process is None or exit_code is not None:
         state.computing = start_beside(compute, engine)
     return results, True
 
@@ -127,12 +130,15 @@ class _Table(NamedTuple):
 
 
 def _tables(means: Sequence[Mean]) -> list[_Table]:
-    """Means as tables of models and attributes."""
-    tables: dict[str, dict[str, dict[str, Mean]]] = {}
-    for one in means:
-        tables.setdefault(one.about, {}).setdefault(one.model, {})[one.attribute] = one
-    named = lambda about: list(dict.fromkeys(one.attribute for one in means if one.about == about))
-    return [_Table(about, named(about), list(rows.items())) for about, rows in tables.items()]
+    """Group mean ratings into tables with a row per model and a column per attribute."""
+    rows_by_subject: dict[str, dict[str, dict[str, Mean]]] = {}
+    for mean in means:
+        rows_by_subject.setdefault(mean.about, {}).setdefault(mean.model, {})[mean.attribute] = mean
+    tables = []
+    for about, rows in rows_by_subject.items():
+        attributes = list(dict.fromkeys(mean.attribute for mean in means if mean.about == about))
+        tables.append(_Table(about, attributes, list(rows.items())))
+    return tables
 
 
 @router.post("/admin/models")
@@ -142,59 +148,64 @@ def name_models(
     task: Annotated[int, Form(ge=1, lt=2**31)],
     model: Annotated[list[str], Form(default_factory=list)],
 ) -> Response:
-    """Say which models the responses of a task are from."""
+    """Record which models produced a task's responses."""
     set_models(engine_of(request), task, model, person.id)
     return go("/admin")
 
 
 @router.get("/admin/export.jsonl")
 def export(request: Request, person: Reader, own_answers: bool = False, newest_guideline: bool = False) -> Response:
-    """Every judged item as a training record."""
-    more = [name for name, asked in (("own_answers", own_answers), ("newest_guideline", newest_guideline)) if asked]
-    return _file(request, "feedback.jsonl", "application/jsonl", write_records, *more)
+    """Download all annotated items as training records."""
+    options = {"own_answers": own_answers, "newest_guideline": newest_guideline}
+    flags = [name for name, enabled in options.items() if enabled]
+    return _file(request, "feedback.jsonl", "application/jsonl", write_records, *flags)
 
 
 @router.get("/admin/votes.csv")
 @router.get("/admin/votes.xlsx")
 def votes(request: Request, person: Reader, task: Task = None) -> Response:
-    """Every judgement that counts as a row of a table."""
-    ending = request.url.path.rpartition(".")[2]
-    names = {one.id: one.name for one in task_progress(engine_of(request))}
+    """Download all valid annotations as a table, one per row."""
+    extension = request.url.path.rpartition(".")[2]
+    names = {progress.id: progress.name for progress in task_progress(engine_of(request))}
     if task is not None and task not in names:
         raise HTTPException(404, "There are no votes of this task yet.")
-    return _file(request, f"votes.{ending}", TABLES[ending], write_judgements, *([names[task]] if task else []))
+    only_task = [names[task]] if task else []
+    return _file(request, f"votes.{extension}", TABLES[extension], write_judgements, *only_task)
 
 
-def _file(request: Request, name: str, kind: str, write: Callable[..., int], *words: str) -> Response:
-    """What `write(engine, file, *words)` puts into a file, as a download; in a zip where pictures lie beside it."""
+def _file(request: Request, name: str, media_type: str, write: Callable[..., int], *arguments: str) -> Response:
+    """Return the file that `write(engine, file, *arguments)` creates as a download, zipped with its images if any."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / name
-        if not call_beside(write, engine_of(request), str(file), *words):
+        if not call_beside(write, engine_of(request), str(file), *arguments):
             raise HTTPException(500, "This did not work. The terminal of the app says why.")
         if not file.exists():
             raise HTTPException(404, "There is nothing to download yet.")
         content = file.read_bytes()
-        if shown := [*Path(folder).glob("pictures/*")]:
+        images = list(Path(folder).glob("pictures/*"))
+        if images:
             packed = io.BytesIO()
             with ZipFile(packed, "w") as archive:
-                for one in (file, *shown):
-                    archive.write(one, one.relative_to(folder))
-            content, kind, name = packed.getvalue(), "application/zip", f"{file.stem}.zip"
-    return Response(content, media_type=kind, headers={"Content-Disposition": f'attachment; filename="{name}"'})
+                for member in (file, *images):
+                    archive.write(member, member.relative_to(folder))
+            content = packed.getvalue()
+            media_type = "application/zip"
+            name = f"{file.stem}.zip"
+    return Response(content, media_type=media_type, headers={"Content-Disposition": f'attachment; filename="{name}"'})
 
 
-# --- one page for who decides -------------------------------------------------------------------------------------------------------------
+# --- The one-page summary ---
 
 
 @router.get("/summary")
 def summary(request: Request, person: Reader, run: str = "", task: Task = None) -> Response:
-    """The page of a comparison, or without a run that of the judgements."""
+    """Show the summary of a run's comparison or, without a run, of the annotation results."""
     return _page(request, person, _about(run, task))
 
 
 @router.get("/summary/chart.csv")
 def chart(request: Request, person: Reader, run: str = "", task: Task = None) -> Response:
-    """The figures of the chart."""
+    """Download the data of the summary's chart."""
     return _table(request, _about(run, task))
 
 
@@ -206,17 +217,17 @@ def share(
     task: Annotated[int | None, Form(ge=1, lt=2**31)] = None,
     days: Annotated[int, Form(ge=1, le=366)] = DAYS[1],
 ) -> Response:
-    """Make a link to the page, and show it."""
+    """Create a link to the summary and show it."""
     about = _about(run, task)
     token = links.share_page(engine_of(request), about, days)
     note(request, person, "shared a page", {"days": days, **about})
-    address, opens = outside(request, f"/shared/{token}", network_state(request))
-    return _page(request, person, about, address=address, here_only=not opens)
+    address, is_reachable = outside(request, f"/shared/{token}", network_state(request))
+    return _page(request, person, about, address=address, here_only=not is_reachable)
 
 
 @router.post("/summary/unshare")
 def end(request: Request, person: Admin, back: FormText = "") -> Response:
-    """End every link to such a page."""
+    """Revoke all links to summaries."""
     links.end_shared_pages(engine_of(request))
     note(request, person, "ended all links to pages", {})
     return go(f"/summary?{back}")
@@ -224,19 +235,23 @@ def end(request: Request, person: Admin, back: FormText = "") -> Response:
 
 @open_router.get("/{token}")
 def show_shared(request: Request, token: str) -> Response:
-    """The page behind a link."""
+    """Show a shared summary."""
     about, until = links.shared_page(engine_of(request), token)
     return _page(request, None, about, until=until, table=f"/shared/{token}/chart.csv")
 
 
 @open_router.get("/{token}/chart.csv")
 def shared_chart(request: Request, token: str) -> Response:
-    """The figures of its chart."""
+    """Download the chart data of a shared summary."""
     return _table(request, links.shared_page(engine_of(request), token)[0])
 
 
 def _about(run: str, task: int | None) -> dict[str, Any]:
-    return {"run": run} if run else {"task": task} if task else {}
+    if run:
+        return {"run": run}
+    if task:
+        return {"task": task}
+    return {}
 
 
 def _page(request: Request, person: Person | None, about: Mapping[str, Any], **values: Any) -> HTMLResponse:
@@ -244,18 +259,18 @@ def _page(request: Request, person: Person | None, about: Mapping[str, Any], **v
     common = {"about": about, "query": query, "table": f"/summary/chart.csv?{query}", "days": DAYS, "now": time.time()}
     common |= {"until": None, "address": "", "here_only": False, **values}
     if "run" in about:
-        compared, run = _compared(request, about["run"]), about["run"]
-        runs, found = request.app.state.runs, compared.found
+        run = about["run"]
+        compared = _compared(request, run)
         page = show(
             request,
             "summary_of_comparison.html",
             person,
             compared=compared,
-            found=found,
+            found=compared.found,
             verdict=compared.verdict,
-            title=choices.title(runs, run),
+            title=choices.title(request.app.state.runs, run),
             examples=_examples(compared, run),
-            warnings=warnings(found),
+            warnings=warnings(compared.found),
             **common,
         )
     else:
@@ -270,45 +285,67 @@ def _page(request: Request, person: Person | None, about: Mapping[str, Any], **v
 
 
 def _compared(request: Request, run: str) -> Comparison:
-    found = comparison(engine_of(request), request.app.state.runs, run)
-    if found is None:
+    compared = comparison(engine_of(request), request.app.state.runs, run)
+    if compared is None:
         raise HTTPException(404, "The models have not answered yet.")
-    return found
+    return compared
 
 
 def _examples(compared: Comparison, run: str) -> list[AnswerRow]:
-    """A few of all questions, of each kind as many as there are of it; good and bad ones are never missing. Nobody chooses them."""
-    drawn = random.Random(run)  # the same ones each time
+    """Return a random sample of questions, stratified by outcome, that always includes the best and the worst."""
+    questions = compared.found.asked
+    if not questions:
+        return []
+    generator = random.Random(run)  # seeded, so that the page always shows the same examples
     order = ("bad", "worse", "tie", "", "better")
-    asked = sorted(
-        drawn.sample(compared.found.asked, len(compared.found.asked)), key=lambda one: order.index(compared.said(one))
-    )
-    places = dict.fromkeys(round(n * (len(asked) - 1) / (EXAMPLES - 1)) for n in range(EXAMPLES if asked else 0))
-    return [AnswerRow(asked[n], *marked(*map(_short, texts_of(asked[n]))), compared.said(asked[n])) for n in places]
+    shuffled = generator.sample(questions, len(questions))
+    ranked = sorted(shuffled, key=lambda question: order.index(compared.said(question)))
+    positions = dict.fromkeys(round(n * (len(ranked) - 1) / (EXAMPLES - 1)) for n in range(EXAMPLES))
+    rows = []
+    for position in positions:
+        question = ranked[position]
+        old, new = marked(*map(_short, texts_of(question)))
+        rows.append(AnswerRow(question, old, new, compared.said(question)))
+    return rows
 
 
 def _short(text: str) -> str:
-    return text if len(text) <= LONGEST else text[:LONGEST].rstrip() + " …"
+    if len(text) <= LONGEST:
+        return text
+    return text[:LONGEST].rstrip() + " …"
+
+
+def _comparison_rows(request: Request, run: str) -> list[Sequence[Any]]:
+    rows: list[Sequence[Any]] = [("said", "count", "share")]
+    opinion = _compared(request, run).verdict
+    if opinion is None:
+        return rows
+    counts = {
+        "new answer better": opinion.better,
+        "equally good": opinion.tied,
+        "both bad": opinion.both_bad,
+        "old answer better": opinion.worse,
+    }
+    return rows + [(name, count, round(count / sum(counts.values()), 4)) for name, count in counts.items()]
+
+
+def _ranking_rows(request: Request, task: int | None) -> list[Sequence[Any]]:
+    results, _ = newest_results(request)
+    rankings = _report_of(request, results, task).rankings if results else ()
+    rows: list[Sequence[Any]] = [("model", "rating", "low", "high", "best_rank", "worst_rank", "judgements", "group")]
+    for group, ladder in enumerate((ranking.ladder for ranking in rankings if ranking.ladder), 1):
+        for row in ladder.ratings:
+            rating = (round(value, 1) for value in (row.points, row.low, row.high))
+            rows.append((row.model, *rating, row.best_rank, row.worst_rank, row.judgements, group))
+    return rows
 
 
 def _table(request: Request, about: Mapping[str, Any]) -> Response:
-    """The figures of a chart as a file for spreadsheets."""
+    """Return a chart's data as a CSV download."""
     if "run" in about:
-        one = _compared(request, about["run"]).verdict
-        counts = (
-            {} if one is None else {"new answer better": one.better, "equally good": one.tied, "both bad": one.both_bad}
-        )
-        counts |= {} if one is None else {"old answer better": one.worse}
-        rows: list[Sequence[Any]] = [("said", "count", "share")]
-        rows += [(name, count, round(count / sum(counts.values()), 4)) for name, count in counts.items()]
+        rows = _comparison_rows(request, about["run"])
     else:
-        results, _ = newest_results(request)
-        rankings = _report_of(request, results, about.get("task")).rankings if results else ()
-        rows = [("model", "rating", "low", "high", "best_rank", "worst_rank", "judgements", "group")]
-        for group, ladder in enumerate((one.ladder for one in rankings if one.ladder), 1):
-            for row in ladder.ratings:
-                rating = (round(value, 1) for value in (row.points, row.low, row.high))
-                rows.append((row.model, *rating, row.best_rank, row.worst_rank, row.judgements, group))
+        rows = _ranking_rows(request, about.get("task"))
     if len(rows) == 1:
         raise HTTPException(404, "There is nothing to download yet.")
     text = io.StringIO()

@@ -1,4 +1,4 @@
-"""What every request and every answer must satisfy: same-origin forms, strict headers, a limit on sign-ins."""
+"""CSRF protection, request size limits, security headers and rate limiting."""
 
 from __future__ import annotations
 
@@ -13,18 +13,21 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from preftune.feedback.uploads import LARGEST
 
 LARGEST_REQUEST = 2 * 2**20
-API, LARGEST_API_REQUEST = "/api/v1/", 20 * 2**20
-"""Where programs ask, and how much they may send. They show a token; cookies count for nothing there."""
+API = "/api/v1/"
+"""The prefix of the HTTP API. It accepts only bearer tokens and ignores cookies, so it needs no CSRF check."""
+LARGEST_API_REQUEST = 20 * 2**20
 LARGER = {
     "/upload": LARGEST + 2**20,
     "/facts": LARGEST + 2**20,
     "/generate": LARGEST_API_REQUEST,
     "/compare": LARGEST_API_REQUEST,
 }
-"""Addresses that take more. They check who asks before they read anything."""
+"""Paths that accept larger bodies. They authenticate the user before reading the body."""
 HEADERS = {
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
-    "form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+        "form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+    ),
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "same-origin",  # with no-referrer browsers send "Origin: null" to a site without HTTPS
     "Cross-Origin-Opener-Policy": "same-origin",
@@ -34,7 +37,7 @@ HEADERS = {
 
 
 class Guard:
-    """Refuses forms that another site sends and bodies that are too large, and adds the headers to every answer."""
+    """ASGI middleware that rejects cross-site forms and oversized bodies, and adds the security headers."""
 
     def __init__(self, app: ASGIApp) -> None:
         self.app = app
@@ -43,16 +46,19 @@ class Guard:
         if scope["type"] != "http":
             await self.app(scope, receive, send)
             return
-        read, is_api = 0, scope["path"].startswith(API)
-        most = LARGEST_API_REQUEST if is_api else LARGER.get(scope["path"], LARGEST_REQUEST)
+        received_bytes = 0
+        is_api = scope["path"].startswith(API)
+        max_bytes = LARGEST_API_REQUEST if is_api else LARGER.get(scope["path"], LARGEST_REQUEST)
 
-        async def limited() -> Message:
-            nonlocal read
+        async def receive_limited() -> Message:
+            nonlocal received_bytes
             message = await receive()
-            read += len(message.get("body", b""))
-            return {"type": "http.disconnect"} if read > most else message
+            received_bytes += len(message.get("body", b""))
+            if received_bytes > max_bytes:
+                return {"type": "http.disconnect"}
+            return message
 
-        async def guarded(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
                 for name, value in HEADERS.items():
@@ -62,21 +68,22 @@ class Guard:
         headers = Headers(scope=scope)
         length = headers.get("content-length", "0")
         if scope["method"] not in ("GET", "HEAD", "OPTIONS") and not is_api and not same_origin(headers):
-            await PlainTextResponse("This form came from another site.", 403)(scope, receive, guarded)
-        elif not length.isdigit() or int(length) > most:
-            message = f"Too large: at most {most >> 20} MB can be sent."
-            refusal: Response = (
-                JSONResponse({"what": message, "where": "body", "fix": "Send it in parts."}, 413)
-                if is_api
-                else PlainTextResponse(message, 413)
-            )
-            await refusal(scope, receive, guarded)
+            await PlainTextResponse("This form came from another site.", 403)(scope, receive, send_with_headers)
+        elif not length.isdigit() or int(length) > max_bytes:
+            await _too_large_response(max_bytes, is_api)(scope, receive, send_with_headers)
         else:
-            await self.app(scope, limited, guarded)
+            await self.app(scope, receive_limited, send_with_headers)
+
+
+def _too_large_response(max_bytes: int, is_api: bool) -> Response:
+    message = f"Too large: at most {max_bytes >> 20} MB can be sent."
+    if is_api:
+        return JSONResponse({"what": message, "where": "body", "fix": "Send it in parts."}, 413)
+    return PlainTextResponse(message, 413)
 
 
 def same_origin(headers: Headers) -> bool:
-    """Whether the browser says that a page of this very site sent the request: by Sec-Fetch-Site, else by Origin."""
+    """Return whether the request comes from this site, according to Sec-Fetch-Site or, without it, Origin."""
     site = headers.get("sec-fetch-site")
     if site is not None:
         return site in ("same-origin", "none")
@@ -85,15 +92,17 @@ def same_origin(headers: Headers) -> bool:
 
 
 class RateLimit:
-    """At most `count` events of a name within `seconds`."""
+    """A sliding-window limit of `count` events per name within `seconds`."""
 
     def __init__(self, count: int, seconds: float) -> None:
-        self.count, self.seconds = count, seconds
+        self.count = count
+        self.seconds = seconds
         self._events: dict[str, deque[float]] = defaultdict(deque)
 
     def allows(self, *names: str) -> bool:
-        """Count an event under each name; False where one of them has had too many."""
-        now, allowed = time.monotonic(), True
+        """Record an event under each name, and return False if any of them is over the limit."""
+        now = time.monotonic()
+        allowed = True
         if len(self._events) > 10_000:
             self._events = defaultdict(
                 deque, {name: times for name, times in self._events.items() if times[-1] > now - self.seconds}
@@ -102,12 +111,13 @@ class RateLimit:
             times = self._events[name]
             while times and times[0] <= now - self.seconds:
                 times.popleft()
-            allowed &= len(times) < self.count
+            if len(times) >= self.count:
+                allowed = False
             times.append(now)
         return allowed
 
     def forgive(self, *names: str) -> None:
-        """Take the newest event of each name back."""
+        """Remove the most recent event of each name."""
         for name in names:
             if self._events[name]:
                 self._events[name].pop()

@@ -1,4 +1,4 @@
-"""What `preftune serve` is asked for. Of OpenAI's API each setting is honoured, changes nothing in an answer, or is refused."""
+"""Request bodies of `preftune serve`. Each OpenAI parameter is honoured, has no effect on the output, or is refused."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from preftune.judges.classifier import Classifier
 from preftune.judges.judge import Judge, ask
 
 DEFAULT_CONTINUATION = 16
-"""Tokens that continue a text where a request does not say how many, as in OpenAI's API."""
+"""The default `max_tokens` of a text completion, as in OpenAI's API."""
 _NO_EFFECT = {
     "user",
     "metadata",
@@ -30,7 +30,7 @@ _NO_EFFECT = {
     "prompt_cache_retention",
     "prediction",
 }
-"""Settings that change no answer: they are about accounts, costs and speed."""
+"""Parameters that do not affect the output. They concern accounts, cost and speed."""
 _OFF: dict[str, Any] = {
     "frequency_penalty": 0,
     "presence_penalty": 0,
@@ -47,18 +47,18 @@ _OFF: dict[str, Any] = {
     "response_format": {"type": "text"},
     "verbosity": "medium",
 }
-"""Settings that are not supported, with the value that asks for nothing."""
+"""Unsupported parameters, each with the value that turns it off and is therefore accepted."""
 _ELSEWHERE = "Leave it out, or serve the model with vLLM, whose command `preftune serve` prints."
 
 
 class StreamOptions(BaseModel):
-    """What a stream has beside the answer."""
+    """What a stream includes besides the completion."""
 
     include_usage: bool = False
 
 
 class AnswerRequest(BaseModel):
-    """What both kinds of requests have."""
+    """The parameters that chat and text completion requests share."""
 
     model_config = ConfigDict(extra="allow")
 
@@ -76,14 +76,14 @@ class AnswerRequest(BaseModel):
     stream_options: StreamOptions | None = None
 
     def require_supported(self) -> None:
-        """Raise UserError for a setting that would change the answer and is not supported."""
+        """Raise UserError for an unsupported parameter that would change the output."""
         for name, value in (self.model_extra or {}).items():
-            off = name in _OFF and value == _OFF[name] and isinstance(value, bool) == isinstance(_OFF[name], bool)
-            if not (value is None or off or name in _NO_EFFECT):
+            is_off = name in _OFF and value == _OFF[name] and isinstance(value, bool) == isinstance(_OFF[name], bool)
+            if not (value is None or is_off or name in _NO_EFFECT):
                 raise UserError("this setting is not supported", where=name, fix=_ELSEWHERE)
 
     def sampling(self, longest: int | None) -> dict[str, Any]:
-        """The settings as the model's process takes them. Without `longest` an answer may fill the model's context."""
+        """Return the sampling settings for the inference process. Without `longest`, output may fill the context."""
         chosen = {
             "top_p": self.top_p,
             "min_p": self.min_p,
@@ -99,13 +99,13 @@ class AnswerRequest(BaseModel):
 
 
 class TextRequest(AnswerRequest):
-    """A request to continue a text, or each of several, as it stands, without the chat template."""
+    """A request to continue one or more texts, without a chat template."""
 
     prompt: str | Annotated[list[str], Field(min_length=1)]
 
 
 class ChatRequest(AnswerRequest):
-    """A request for an answer to a conversation."""
+    """A request for the next turn of a conversation."""
 
     messages: Annotated[list[dict[str, Any]], Field(min_length=1)]
     max_completion_tokens: int | None = Field(default=None, ge=1)
@@ -114,7 +114,7 @@ class ChatRequest(AnswerRequest):
     parallel_tool_calls: bool | None = None
 
     def turns(self) -> list[dict[str, Any]]:
-        """The conversation as the models get it. Raises UserError for what is neither text nor an image in the request itself."""
+        """Return the conversation as model input. Raises UserError for content other than text and inline images."""
         try:
             turns = with_images(Example(messages(self.messages), ()), {}).prompt
         except RowError as error:
@@ -126,14 +126,20 @@ class ChatRequest(AnswerRequest):
                 fix="Send the image itself: data:image/png;base64,...",
             )
         assert not isinstance(turns, str)
-        names = {
-            call.get("id"): call["function"]["name"] for turn in turns for call in turn.extra.get("tool_calls", ())
-        }
-        named = lambda extra: {"name": names[extra["tool_call_id"]]} if extra.get("tool_call_id") in names else {}
-        return [{"role": turn.role, "content": turn.content, **named(turn.extra), **turn.extra} for turn in turns]
+        function_names = {}
+        for turn in turns:
+            for call in turn.extra.get("tool_calls", ()):
+                function_names[call.get("id")] = call["function"]["name"]
+        conversation = []
+        for turn in turns:
+            message: dict[str, Any] = {"role": turn.role, "content": turn.content}
+            if turn.extra.get("tool_call_id") in function_names:
+                message["name"] = function_names[turn.extra["tool_call_id"]]
+            conversation.append({**message, **turn.extra})
+        return conversation
 
     def shown_tools(self) -> tuple[Mapping[str, Any], ...]:
-        """The tools that the model may call. Raises UserError for what cannot be promised of its calls."""
+        """Return the tools that the model may call. Raises UserError for forced calls and for strict schemas."""
         if not self.tools or self.tool_choice == "none":
             return ()
         if self.tool_choice not in (None, "auto"):
@@ -149,20 +155,21 @@ class ChatRequest(AnswerRequest):
 
 
 class RewardRequest(BaseModel):
-    """A question as OpenRLHF asks it: whole conversations as texts, written by a chat template. Preftune's own also has the records."""
+    """A reward request as in OpenRLHF: conversations rendered by a chat template. Preftune also sends the records."""
 
     query: list[str]
     records: list[dict[str, Any]] | None = None
 
     def rewards(self, judge: Judge) -> list[float | None]:
-        """The scores of all responses in their order; None where there is none. Raises UserError for what is no record."""
+        """Return the scores of all responses in order, None where missing. Raises UserError for an invalid record."""
         if self.records is None and isinstance(judge, Classifier):
             scores = judge.of_texts(self.query)
         elif self.records is None:
             scores = ask(judge, [Example("", (Response(text),)) for text in self.query])
         else:
             scores = ask(judge, self._records())
-        return [None if np.isnan(score) else score for each in scores for score in each.tolist()]
+        flat_scores = [score for record_scores in scores for score in record_scores.tolist()]
+        return [None if np.isnan(score) else score for score in flat_scores]
 
     def _records(self) -> list[Example]:
         try:

@@ -1,4 +1,4 @@
-"""The models that people talk with: in a process beside the server, or behind an OpenAI-compatible API."""
+"""Inference backends for chat: a local model in a subprocess, or a remote one behind an OpenAI-compatible API."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ from preftune.language import t
 AnyReply = TypeVar("AnyReply", bound=Reply)
 Turns = Sequence[Mapping[str, str]]
 """A conversation, as turns with `role` and `content`."""
-TEMPERATURE, LONGEST = 0.7, 512
-"""How a model answers somebody who waits; the longest answer in tokens."""
+TEMPERATURE = 0.7
+LONGEST = 512
+"""The maximum length of an interactive answer, in tokens."""
 REMOTE: dict[str, Any] = {
     "temperature": TEMPERATURE,
     "max_tokens": None,
@@ -36,12 +37,12 @@ REMOTE: dict[str, Any] = {
     "attempts": 2,
     "patience": 20.0,
 }
-"""Requests to a model behind an API; somebody waits for the answer."""
+"""Client settings for remote models. Timeouts are short, because a user is waiting."""
 
 
 @dataclass(frozen=True)
 class CountedReply(Reply):
-    """A reply with the numbers of tokens of its prompt and of itself, which are known when it is whole."""
+    """A reply with its prompt and completion token counts, which are known once it is complete."""
 
     prompt_tokens: int = 0
     tokens: int = 0
@@ -49,7 +50,11 @@ class CountedReply(Reply):
 
 @dataclass(frozen=True)
 class Waiting(CountedReply):
-    """There is no answer yet. `doing`: another `turn` comes first, the process has to `start`, or the model to `load` or to `read`."""
+    """A status update before the first token.
+
+    `doing` says what the request is waiting for: its `turn`, the process to `start`, or the model to `load` or to
+    `read` the prompt.
+    """
 
     doing: str = ""
 
@@ -58,54 +63,58 @@ class Speaker(Protocol):
     """A model that answers a conversation."""
 
     def replies(self, turns: Turns, temperature: float = TEMPERATURE) -> Iterator[Reply]:
-        """The answer so far, again and again; the last one is whole. Before it may stand what is being waited for.
+        """Yield ever longer prefixes of the answer, ending with the complete one. `Waiting` updates may come first.
 
-        Raises UserError where there is no answer.
+        Raises UserError if the model does not answer.
         """
         ...
 
 
 @dataclass(frozen=True)
 class Checked:
-    """A model that says what the facts before a question say, as `preftune serve` lets it."""
+    """A backend whose answers must be grounded in the retrieved passages, as in `preftune serve`."""
 
     model: Speaker
     facts: Facts
 
     def replies(self, turns: Turns, temperature: float = TEMPERATURE) -> Iterator[Reply]:
-        """See `Speaker`. The answer comes when it is whole."""
+        """See `ChatBackend`. The answer is yielded only when it is complete."""
         return checked(self.facts, turns, self.model.replies(turns, temperature))
 
 
 def checked(facts: Facts, turns: Turns, replies: Iterator[AnyReply]) -> Iterator[AnyReply]:
-    """The whole answer, if the facts before the question say it, else what is sent instead. A call of a tool is no answer yet."""
+    """Yield the complete answer if the passages support it, otherwise the fallback reply. Tool calls are unchecked."""
     last = None
-    for one in replies:
-        if isinstance(one, Waiting):
-            yield one
+    for update in replies:
+        if isinstance(update, Waiting):
+            yield update
         else:
-            last = one
-    if last is not None:
-        calls = "tool_call" in last.text or last.text.lstrip().startswith("{")
-        yield last if calls else replace(last, text=sent(facts, turns, last.text))
+            last = update
+    if last is None:
+        return
+    is_tool_call = "tool_call" in last.text or last.text.lstrip().startswith("{")
+    if is_tool_call:
+        yield last
+    else:
+        yield replace(last, text=sent(facts, turns, last.text))
 
 
 def sent(facts: Facts, turns: Turns, answer: str) -> str:
-    """What is sent where a model gives this answer."""
+    """Return the text that users receive for `answer`, after the groundedness check."""
     return backed(facts, [Message(turn["role"], turn["content"]) for turn in turns], answer)
 
 
 def reply(speaker: Speaker, turns: Turns, temperature: float = TEMPERATURE) -> Reply:
-    """The whole answer."""
+    """Wait for the complete answer and return it."""
     *_, last = speaker.replies(turns, temperature)
     return last
 
 
 @lru_cache(64)
 def speaker(word: str, where: str = "--chat") -> tuple[str, Speaker]:
-    """A model by its folder or Hub id, or behind an OpenAI-compatible API as `https://host/v1#MODEL`, with its name.
+    """Return the name and backend of a model, given as a folder, a Hub id or `https://host/v1#MODEL`.
 
-    The API key is read from the environment: from OPENAI_API_KEY, or from another variable that is named as in `https://host/v1#MODEL,VARIABLE`.
+    The API key is read from OPENAI_API_KEY, or from the environment variable in `https://host/v1#MODEL,VARIABLE`.
     """
     if "://" not in word:
         return word, LocalModel(word)
@@ -120,7 +129,7 @@ class RemoteModel:
         self._config = config
 
     def replies(self, turns: Turns, temperature: float = TEMPERATURE) -> Iterator[Reply]:
-        """See `Speaker`. The answer comes in one piece, without what the model thought before."""
+        """See `ChatBackend`. The answer is yielded in one piece, without the model's reasoning."""
         client = ChatClient(self._config.model_copy(update={"temperature": temperature}))
         answer = client.reply(turns)
         if answer.why not in ("", REFUSED, CUT):
@@ -129,41 +138,46 @@ class RemoteModel:
 
 
 class LocalModel:
-    """A model on this machine. One process has all of them: it starts with the first question and ends when nobody asks any more.
+    """A model on this machine.
 
-    One answer at a time, since all models share the processor.
+    One subprocess hosts all local models. It starts with the first request and exits when idle. It generates one answer
+    at a time, since all models share the processor.
     """
 
-    _turn, _starting = threading.Lock(), threading.Lock()
+    _turn = threading.Lock()
+    _starting = threading.Lock()
     _process: ClassVar[subprocess.Popen[str] | None] = None
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     def wake(self) -> None:
-        """Load the model now, as somebody will soon ask it."""
-        if self._turn.acquire(timeout=0.2):  # a line during an answer would end that
+        """Load the model ahead of an expected request."""
+        if self._turn.acquire(timeout=0.2):  # a line sent during generation would cancel it
             try:
-                self._write({})
+                self._send_request({})
             finally:
                 self._turn.release()
 
     def replies(self, turns: Turns, temperature: float = TEMPERATURE) -> Iterator[Reply]:
-        """See `Speaker`."""
+        """See `ChatBackend`."""
         seed = int(np.random.default_rng().integers(2**31))
-        yield from self._heard(turns, temperature=temperature, max_new_tokens=LONGEST, seed=seed)
+        yield from self._stream(turns, temperature=temperature, max_new_tokens=LONGEST, seed=seed)
 
     def answers(self, prompt: Turns | str, **sampling: Any) -> Iterator[CountedReply]:
-        """The answer so far, with all the settings that the process takes: see `preftune.sampling.talk`. A text is continued."""
-        return (one for one in self._heard(prompt, **sampling) if not isinstance(one, Waiting))
+        """Yield growing prefixes of the answer, or of the continuation if `prompt` is a string.
 
-    def _heard(self, prompt: Turns | str, **sampling: Any) -> Iterator[CountedReply]:
-        continues = isinstance(prompt, str)
-        asked = {"prompt": prompt if isinstance(prompt, str) else [dict(turn) for turn in prompt], **sampling}
+        See `preftune.sampling.talk` for the sampling settings.
+        """
+        return (update for update in self._stream(prompt, **sampling) if not isinstance(update, Waiting))
+
+    def _stream(self, prompt: Turns | str, **sampling: Any) -> Iterator[CountedReply]:
+        is_raw_text = isinstance(prompt, str)
+        request = {"prompt": prompt if isinstance(prompt, str) else [dict(turn) for turn in prompt], **sampling}
         lines: SimpleQueue[dict[str, Any] | None] = SimpleQueue()
-        # a thread of its own reads what the process says: whoever waits for the answer may leave
-        left = threading.Event()
-        threading.Thread(target=self._ask, args=(asked, lines.put, left), daemon=True).start()
+        # A separate thread reads the subprocess's output, because the consumer may abandon this generator.
+        abandoned = threading.Event()
+        threading.Thread(target=self._run_request, args=(request, lines.put, abandoned), daemon=True).start()
         try:
             while (line := lines.get()) is not None:
                 if "error" in line:
@@ -171,62 +185,67 @@ class LocalModel:
                 if "waiting" in line:
                     yield Waiting("", doing=line["waiting"])
                     continue
-                text = line["text"] if continues else without_thoughts(line["text"])
+                text = line["text"] if is_raw_text else without_thoughts(line["text"])
                 yield CountedReply(
                     text, CUT if line.get("cut") else "", line.get("prompt_tokens", 0), line.get("tokens", 0)
                 )
                 if "cut" in line:
                     return
         finally:
-            left.set()
+            abandoned.set()
         raise UserError(
             "the model's process has ended; most likely the memory ran out",
             where=self.name,
             fix="Choose a smaller model.",
         )
 
-    def _ask(
-        self, question: Mapping[str, Any], put: Callable[[dict[str, Any] | None], None], left: threading.Event
+    def _run_request(
+        self, request: Mapping[str, Any], put: Callable[[dict[str, Any] | None], None], abandoned: threading.Event
     ) -> None:
         if self._turn.locked():
             put({"waiting": "turn"})
         with self._turn, suppress(OSError, ValueError):
             put({"waiting": "start"})
-            while not left.is_set() and self._hear(
-                self._write(question), put, left
-            ):  # the process had just ended, as nobody asked
-                continue
+            should_send = True
+            while should_send and not abandoned.is_set():
+                # Send again if the process had just exited because it was idle.
+                should_send = self._forward_output(self._send_request(request), put, abandoned)
         put(None)
 
-    def _hear(
-        self, process: subprocess.Popen[str], put: Callable[[dict[str, Any] | None], None], left: threading.Event
+    def _forward_output(
+        self, process: subprocess.Popen[str], put: Callable[[dict[str, Any] | None], None], abandoned: threading.Event
     ) -> bool:
-        """Hand on what the process says, and tell it when nobody waits. Returns whether it ended in peace before it heard the question."""
+        """Forward the process's output to `put`, and cancel generation if the request is abandoned.
+
+        Returns whether the process exited normally before it read the request.
+        """
         assert process.stdout is not None and process.stdin is not None
-        heard = told = False
+        has_output = False
+        cancelled = False
         for text in process.stdout:
-            heard, line = True, json.loads(text)
+            has_output = True
+            line = json.loads(text)
             put(line)
             if line.keys() & {"cut", "error"}:
                 return False
-            if left.is_set() and not told:
-                told = True
+            if abandoned.is_set() and not cancelled:
+                cancelled = True
                 process.stdin.write("\n")
                 process.stdin.flush()
-        return process.wait() == 0 and not heard
+        return process.wait() == 0 and not has_output
 
-    def _write(self, question: Mapping[str, Any]) -> subprocess.Popen[str]:
-        """Hand a question to the process, which is started where there is none. An empty one only loads the model."""
+    def _send_request(self, request: Mapping[str, Any]) -> subprocess.Popen[str]:
+        """Send a request to the process, starting it if necessary. An empty request only loads the model."""
         process = self.start()
         assert process.stdin is not None
         with suppress(BrokenPipeError):
-            process.stdin.write(json.dumps({"model": self.name, **question}) + "\n")
+            process.stdin.write(json.dumps({"model": self.name, **request}) + "\n")
             process.stdin.flush()
         return process
 
     @classmethod
     def start(cls) -> subprocess.Popen[str]:
-        """The process, which is started where there is none: it can import its libraries ahead."""
+        """Return the subprocess, starting it if necessary. Calling this early lets it import its libraries ahead."""
         with cls._starting:
             if cls._process is None or cls._process.poll() is not None:
                 command = [sys.executable, "-P", "-m", "preftune.sampling.talk"]

@@ -1,4 +1,4 @@
-"""Take a trained model along: download it, and read how to run it elsewhere."""
+"""Pages to download a trained model, as a zip or a GGUF file, with instructions for running it elsewhere."""
 
 from __future__ import annotations
 
@@ -26,20 +26,23 @@ from preftune.runs.other_programs import TEXT
 router = APIRouter(prefix="/take")
 
 ADAPTER = "adapter"
-"""The folder of the LoRA adapter in that of the model."""
+"""The subfolder of a model that holds its LoRA adapter."""
 READ_GGUF = ("Ollama", "LM Studio")
-"""Programs that take a GGUF file and no folder."""
+"""Programs that need a GGUF file rather than a model folder."""
 CHUNK = 2**20
 
 
 @router.get("")
 def take(request: Request, person: Reader, run: str) -> Response:
-    """What there is to download, with its size, and how to run it."""
+    """Show the available downloads, their sizes, and how to run the model."""
     state = request.app.state
     folder, manifest = choices.run_folder(state.runs, run)
-    model, name, exported = folder / FINAL, file_name(run), choices.folder_beside(state.runs, run, "exported")
-    size = lambda part: sum(file.stat().st_size for file in files_of(model, part))
-    alone = 0 < size(ADAPTER) < size("whole")  # it may have a copy of the model that it was trained on
+    model = folder / FINAL
+    name = file_name(run)
+    exported = choices.folder_beside(state.runs, run, "exported")
+    whole_size = _total_size(model, "whole")
+    adapter_size = _total_size(model, ADAPTER)
+    is_adapter_smaller = 0 < adapter_size < whole_size  # the adapter's folder may contain a copy of the base model
     files = {file.name: in_words(file.stat().st_size) for file in exported_files(exported, model)}
     may_export = state.training and person.role == "admin" and find_spec("gguf") is not None
     writes = kind_of(model) == TEXT
@@ -54,8 +57,8 @@ def take(request: Request, person: Reader, run: str) -> Response:
         ways=[
             way for way in ways_of(model, f"./{name}", name) if way.name not in READ_GGUF or not (files or may_export)
         ],
-        whole=in_words(size("whole")),
-        adapter=in_words(size(ADAPTER)) if alone else "",
+        whole=in_words(whole_size),
+        adapter=in_words(adapter_size) if is_adapter_smaller else "",
         writes=writes,
         files=files,
         answers=choices.kind_of(folder) == "answers",
@@ -65,8 +68,12 @@ def take(request: Request, person: Reader, run: str) -> Response:
     )
 
 
+def _total_size(model: Path, part: str) -> int:
+    return sum(file.stat().st_size for file in files_of(model, part))
+
+
 def _team(request: Request, run: str) -> dict[str, Any]:
-    """The link to the page for the team, with a code for phones, and which model answers there."""
+    """Return the template context for the team chat: its link, a QR code, and the model if it is from another run."""
     page = team_page(engine_of(request))
     if page is None:
         return {"team": None}
@@ -77,12 +84,16 @@ def _team(request: Request, run: str) -> dict[str, Any]:
 
 @router.get("/model.zip")
 def download(request: Request, person: Reader, run: str, part: Literal["whole", "adapter"] = "whole") -> Response:
-    """The model as a zip file, written while it is sent: nothing waits, and nothing is kept twice."""
+    """Stream the model as a zip file, without a delay or a temporary copy."""
     folder, _ = choices.run_folder(request.app.state.runs, run)
-    files, name = files_of(folder / FINAL, part), file_name(run) + ("-adapter" if part == ADAPTER else "")
+    files = files_of(folder / FINAL, part)
     if not files:
         raise HTTPException(404, "This model has no adapter.")
-    root = folder / FINAL / ADAPTER if part == ADAPTER else folder / FINAL
+    name = file_name(run)
+    root = folder / FINAL
+    if part == ADAPTER:
+        name += "-adapter"
+        root /= ADAPTER
     headers = {"Content-Disposition": f'attachment; filename="{name}.zip"'}
     return StreamingResponse(zipped(root, files, name), media_type="application/zip", headers=headers)
 
@@ -91,10 +102,11 @@ def download(request: Request, person: Reader, run: str, part: Literal["whole", 
 def export(
     request: Request, person: Starter, run: FormText, weights: Annotated[Literal["q8_0", "f16"], Form()]
 ) -> Response:
-    """Write the model as a GGUF file, in the background."""
+    """Start a background job that exports the model as a GGUF file."""
     runs: Path = request.app.state.runs
     folder, _ = choices.run_folder(runs, run)
-    exported, page = choices.folder_beside(runs, run, "exported"), f"/take?run={quote(run)}"
+    exported = choices.folder_beside(runs, run, "exported")
+    page = f"/take?run={quote(run)}"
     command = ["export", str(folder), "--quantize", weights, "--output", str(exported)]
     background.start(exported, f"{choices.title(runs, run)}: GGUF", [command], {"page": page})
     note(request, person, "exported a model", {"run": run})
@@ -103,7 +115,7 @@ def export(
 
 @router.get("/file")
 def download_file(request: Request, person: Reader, run: str, name: str) -> Response:
-    """A GGUF file, or its Modelfile. A download that broke off goes on where it was."""
+    """Serve a GGUF file or its Modelfile. An interrupted download can be resumed."""
     folder, _ = choices.run_folder(request.app.state.runs, run)
     files = exported_files(choices.folder_beside(request.app.state.runs, run, "exported"), folder / FINAL)
     file = next((file for file in files if file.name == name), None)
@@ -113,7 +125,7 @@ def download_file(request: Request, person: Reader, run: str, name: str) -> Resp
 
 
 def exported_files(folder: Path, model: Path) -> list[Path]:
-    """The GGUF files of a model and the Modelfile for Ollama. Those of an earlier state of the model are left out."""
+    """Return a model's GGUF files and its Ollama Modelfile, except those that are older than the model."""
     trained = (model / "config.json").stat().st_mtime
     return [
         file for file in (*sorted(folder.glob("*.gguf")), *folder.glob("Modelfile")) if file.stat().st_mtime >= trained
@@ -121,19 +133,19 @@ def exported_files(folder: Path, model: Path) -> list[Path]:
 
 
 def file_name(run: str) -> str:
-    """The run's name as a folder that every command line takes."""
+    """Convert a run's name to a file name that needs no quoting in any shell."""
     return re.sub(r"[^A-Za-z0-9._-]+", "-", run).strip("-.") or "model"
 
 
 def files_of(model: Path, part: str) -> list[Path]:
-    """The files of the whole model, or those of its adapter alone."""
+    """Return the files of the full model, or only those of its adapter."""
     root = model / ADAPTER if part == ADAPTER else model
-    found = sorted(file for file in root.rglob("*") if file.is_file() and not file.is_symlink())
-    return [file for file in found if part == ADAPTER or file.relative_to(model).parts[0] != ADAPTER]
+    files = sorted(file for file in root.rglob("*") if file.is_file() and not file.is_symlink())
+    return [file for file in files if part == ADAPTER or file.relative_to(model).parts[0] != ADAPTER]
 
 
 def in_words(size: int) -> str:
-    """Bytes as people read them."""
+    """Format a size in bytes as KB, MB or GB."""
     value = float(size)
     for unit in ("KB", "MB", "GB"):
         value /= 1000
@@ -143,7 +155,7 @@ def in_words(size: int) -> str:
 
 
 def zipped(root: Path, files: list[Path], name: str) -> Iterator[bytes]:
-    """A zip file with these files of `root` in the folder `name`, piece by piece. Weights hardly get smaller, so nothing is compressed."""
+    """Stream a zip of `files` from `root`, in a folder `name`. It is uncompressed, because weights hardly shrink."""
     pieces = _Pieces()
     with ZipFile(pieces, "w") as archive:  # type: ignore[call-overload]  # it needs no more than `write` and `flush`
         for file in files:
@@ -156,7 +168,7 @@ def zipped(root: Path, files: list[Path], name: str) -> Iterator[bytes]:
 
 
 class _Pieces:
-    """What was written since the last look."""
+    """A write-only file whose contents can be drained with `take`."""
 
     def __init__(self) -> None:
         self._written = bytearray()

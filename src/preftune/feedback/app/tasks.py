@@ -1,4 +1,4 @@
-"""The page on which a project begins, to which one comes back to add more; and a task's own page: its settings, what was added, its end."""
+"""The data page, where a project starts and data is added, and each task's page with its settings and history."""
 
 from __future__ import annotations
 
@@ -28,22 +28,27 @@ from preftune.language import t
 
 router = APIRouter()
 MOST_PEOPLE = 99
-"""How many people can judge the same item."""
+"""The maximum number of annotators per item."""
 MOST_SHOWN = 20
-"""Questions that a corrected file changed, on the page."""
+"""The maximum number of corrected questions that the page shows."""
 
 
 def settings_in(form: Mapping[str, str], kind: str) -> dict[str, Any]:
-    """What the fields of a form say of a task: its `overlap`, `guideline` and the `options` of its kind. Raises UserError."""
-    people, scale = form.get("overlap", "1"), form.get("scale", "5")
+    """Parse a task's `overlap`, `guideline` and kind-specific `options` from a form. Raises UserError if invalid."""
+    people = form.get("overlap", "1")
+    scale = form.get("scale", "5")
     if not (people.isascii() and people.isdigit() and 1 <= int(people) <= MOST_PEOPLE):
         raise UserError(t("1 to {most} people can judge each question", MOST_PEOPLE), where="overlap")
-    known, shown = KINDS[kind].options, form.get("asks") == kind  # a box that is not ticked is not sent
-    options: dict[str, Any] = {
-        name: form.get(name) == "on" for name in ("strength", "comments") if shown and name in known
-    }
-    options |= {name: names_in(form[name]) for name in ("attributes", "categories") if name in known and name in form}
-    if "scale" in known and shown:
+    supported = KINDS[kind].options
+    options_were_shown = form.get("asks") == kind  # browsers do not submit unchecked boxes
+    options: dict[str, Any] = {}
+    for name in ("strength", "comments"):
+        if options_were_shown and name in supported:
+            options[name] = form.get(name) == "on"
+    for name in ("attributes", "categories"):
+        if name in supported and name in form:
+            options[name] = names_in(form[name])
+    if "scale" in supported and options_were_shown:
         ends = [form.get(name, "").strip()[:40] for name in ("lowest", "highest")]
         options |= {
             "scale": int(scale) if scale.isascii() and scale.isdigit() else 0,
@@ -57,22 +62,20 @@ def settings_in(form: Mapping[str, str], kind: str) -> dict[str, Any]:
 
 
 def task_of(request: Request, number: int) -> Task:
-    """The task of this number, or a 404."""
-    found = tasks.all_tasks(engine_of(request), number)
-    if not found:
+    """Return the task with this id, or raise a 404."""
+    matches = tasks.all_tasks(engine_of(request), number)
+    if not matches:
         raise HTTPException(404, "There is no such task.")
-    return found[0]
+    return matches[0]
 
 
 def _page(request: Request, person: Person, task: Task, status: int = 200, /, **values: Any) -> Response:
     added = tasks.additions(engine_of(request), task.id)
-    changed = (
-        tasks.corrected_items(engine_of(request), task.id, added[0].key)
-        if values.get("ready") and len(added) > 1
-        else {}
-    )
-    shown = [_difference(engine_of(request), *both) for both in [*changed.items()][:MOST_SHOWN]]
-    about = {"changed": len(changed), "differences": shown, "seen": _shown(task)}
+    corrected = {}
+    if values.get("ready") and len(added) > 1:
+        corrected = tasks.corrected_items(engine_of(request), task.id, added[0].key)
+    differences = [_difference(engine_of(request), old, new) for old, new in list(corrected.items())[:MOST_SHOWN]]
+    about = {"changed": len(corrected), "differences": differences, "seen": _shown(task)}
     values = {**about, "ready": False, "saved": (), "error": None, "theirs": "", **values}
     return show(
         request,
@@ -92,25 +95,29 @@ class Difference(NamedTuple):
 
     question: str
     texts: Sequence[tuple[Markup, Markup]]
-    """What differs, before and after: the question itself, or answers."""
+    """The texts that differ, before and after: the question itself or its answers."""
 
 
 def _difference(engine: Engine, old: int, new: int) -> Difference:
-    both = [stored_items.whole(engine, item) for item in (old, new)]
-    by_model = lambda one: [
-        text for _, text in sorted(zip(one.models, one.texts, strict=True), key=lambda row: row[0] or "")
-    ]
-    texts = zip(*([one.item.prompt, *by_model(one)] for one in both), strict=True)
-    return Difference(both[1].item.prompt, [marked(*pair) for pair in texts if pair[0] != pair[1]])
+    before = stored_items.whole(engine, old)
+    after = stored_items.whole(engine, new)
+    old_texts = [before.item.prompt, *_sort_by_model(before.models, before.texts)]
+    new_texts = [after.item.prompt, *_sort_by_model(after.models, after.texts)]
+    pairs = zip(old_texts, new_texts, strict=True)
+    return Difference(after.item.prompt, [marked(*pair) for pair in pairs if pair[0] != pair[1]])
+
+
+def _sort_by_model(models: Sequence[str | None], texts: Sequence[str]) -> list[str]:
+    return [text for _, text in sorted(zip(models, texts, strict=True), key=lambda row: row[0] or "")]
 
 
 def _shown(task: Task) -> str:
-    """The settings that a page shows, as it sends them back."""
+    """Serialize the settings that a page shows. The form sends them back, to detect concurrent edits."""
     return json.dumps({"overlap": task.overlap, "guideline": task.guideline.strip(), "options": task.options})
 
 
 def _seen(form: Mapping[str, str]) -> dict[str, Any]:
-    """What `_shown` gave the page of a form; empty for a form without it."""
+    """Parse the form's snapshot of the settings. Returns an empty dict if it has none."""
     try:
         seen = json.loads(form.get("seen", "{}"))
     except ValueError:
@@ -121,39 +128,41 @@ def _seen(form: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _changed(wanted: dict[str, Any], seen: Mapping[str, Any]) -> dict[str, Any]:
-    """Of the settings in a form, those that differ from what its page showed: others may have changed the rest since."""
-    changed = {name: None if seen.get(name) == wanted[name] else wanted[name] for name in ("overlap", "guideline")}
+    """Return the submitted settings that differ from the snapshot. Other users may have changed the rest since."""
+    changed: dict[str, Any] = {"overlap": None, "guideline": None}
+    for name in changed:
+        if seen.get(name) != wanted[name]:
+            changed[name] = wanted[name]
     before = seen.get("options", {})
-    return {
-        **changed,
-        "options": {
-            name: value for name, value in wanted["options"].items() if name not in before or before[name] != value
-        },
+    changed["options"] = {
+        name: value for name, value in wanted["options"].items() if name not in before or before[name] != value
     }
+    return changed
 
 
 @router.get("/tasks/{number}")
 def task(request: Request, person: Reader, number: Id, ready: bool = False, saved: bool = False) -> Response:
-    """A task; `ready` after items were added."""
+    """Show a task. `ready` is set after items were added."""
     return _page(request, person, task_of(request, number), ready=ready, saved=saved)
 
 
 @router.post("/tasks/{number}")
 async def change(request: Request, person: Admin, number: Id) -> Response:
-    """Change the settings, also while people judge."""
+    """Change a task's settings. This is allowed while annotation is in progress."""
     form = texts_in(await request.form())
-    found, seen = task_of(request, number), _seen(form)
-    typed = replace(found, guideline=form.get("guideline", ""))
+    stored = task_of(request, number)
+    seen = _seen(form)
+    typed = replace(stored, guideline=form.get("guideline", ""))
     try:
-        changed = _changed(settings_in(form, found.kind), seen)
-        now = found.guideline.strip()
-        if changed["guideline"] not in (None, now) and now != seen.get("guideline", now):
+        changed = _changed(settings_in(form, stored.kind), seen)
+        current = stored.guideline.strip()
+        if changed["guideline"] not in (None, current) and current != seen.get("guideline", current):
             error = UserError(
                 "somebody else has changed the guideline in the meantime",
                 fix="Put both texts together, and save again.",
             )
-            return _page(request, person, typed, 409, error=error, theirs=now, seen=_shown(found))
-        extend(engine_of(request), found.name, found.kind, (), **changed, by=person.id)
+            return _page(request, person, typed, 409, error=error, theirs=current, seen=_shown(stored))
+        extend(engine_of(request), stored.name, stored.kind, (), **changed, by=person.id)
     except UserError as error:
         return _page(request, person, typed, 400, error=error, seen=json.dumps(seen))
     return go(f"/tasks/{number}?saved=1")
@@ -161,14 +170,14 @@ async def change(request: Request, person: Admin, number: Id) -> Response:
 
 @router.post("/tasks/{number}/{action}")
 def remove(request: Request, person: Admin, number: Id, action: Literal["delete", "restore"]) -> Response:
-    """Delete a task, or bring it back."""
+    """Delete or restore a task."""
     tasks.set_removed(engine_of(request), task_of(request, number).id, action == "delete", person.id)
     return go("/begin" if action == "delete" else f"/tasks/{number}")
 
 
 @router.post("/tasks/{number}/added/replace")
 def replace_outdated(request: Request, person: Admin, number: Id, key: FormText) -> Response:
-    """Delete the questions that what was added corrects."""
+    """Delete the questions that an addition has corrected."""
     tasks.replace_corrected(engine_of(request), task_of(request, number).id, key, person.id)
     return go(f"/tasks/{number}?ready=1")
 
@@ -177,7 +186,7 @@ def replace_outdated(request: Request, person: Admin, number: Id, key: FormText)
 def take_back(
     request: Request, person: Admin, number: Id, action: Literal["delete", "restore"], key: FormText = ""
 ) -> Response:
-    """Take back what was added at once, such as a wrong file, or undo that."""
+    """Revert one addition, such as a wrong file, or restore it."""
     engine = engine_of(request)
     if action == "restore":
         tasks.bring_back(engine, number, key, person.id)
@@ -188,9 +197,8 @@ def take_back(
 
 @router.get("/tasks/{number}/judgements.jsonl")
 def download(request: Request, person: Reader, number: Id) -> Response:
-    """Every judged item of the task as a training record."""
-    found = task_of(request, number)
-    records, _ = records_of(engine_of(request), found.name)
+    """Download the task's annotated items as training records."""
+    records, _ = records_of(engine_of(request), task_of(request, number).name)
     if not records:
         raise HTTPException(404, "There is nothing to download yet.")
     headers = {"Content-Disposition": 'attachment; filename="judgements.jsonl"'}
@@ -199,35 +207,34 @@ def download(request: Request, person: Reader, number: Id) -> Response:
 
 @router.post("/markdown")
 def preview(person: Admin, text: FormText = "") -> HTMLResponse:
-    """Text as annotators see it."""
+    """Render Markdown as annotators will see it."""
     return HTMLResponse(markdown(text))
 
 
 @router.get("/begin")
 def begin(request: Request, person: Admin) -> Response:
-    """Three ways to begin, and the tasks that are there."""
+    """Show the three ways to add data, and the existing tasks."""
     remove_old(engine_of(request))
-    every, facts = tasks.all_tasks(engine_of(request)), facts_of(request)
-    there, deleted = [one for one in every if one.removed is None], [one for one in every if one.removed is not None]
-    example, answers = (
-        next((one for one in there if one.name == demo.EXAMPLE), None),
-        "/generate" in request.app.state.addresses,
-    )
+    all_tasks = tasks.all_tasks(engine_of(request))
+    facts = facts_of(request)
+    active = [entry for entry in all_tasks if entry.removed is None]
+    deleted = [entry for entry in all_tasks if entry.removed is not None]
+    example = next((entry for entry in active if entry.name == demo.EXAMPLE), None)
     return show(
         request,
         "begin.html",
         person,
-        tasks=there,
+        tasks=active,
         deleted=deleted,
         example=example,
-        answers=answers,
+        answers="/generate" in request.app.state.addresses,
         largest=LARGEST,
         examples=demo.EXAMPLES,
-        documents=len({one.source for one in facts.passages()}) if facts else 0,
+        documents=len({passage.source for passage in facts.passages()}) if facts else 0,
     )
 
 
 @router.post("/begin/example")
 def add_example(request: Request, person: Admin) -> Response:
-    """Add the example."""
+    """Add the example task."""
     return go(f"/tasks/{demo.add_example(engine_of(request), person.id)}?ready=1")

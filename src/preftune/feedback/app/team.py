@@ -1,4 +1,4 @@
-"""A page for the team: a chat with a trained model for everybody who has the link, without an account."""
+"""The team chat: anyone with the link can chat with a trained model, without an account."""
 
 from __future__ import annotations
 
@@ -24,48 +24,53 @@ from preftune.feedback.database import set_setting, setting
 
 router = APIRouter(prefix="/take/team")
 open_router = APIRouter(prefix="/team")
-"""What somebody with the link sees."""
+"""Routes for visitors with the link."""
 
 SETTING = "page for the team"
 VISITOR = "preftune_visitor"
 MOST = 8
-"""Visitors who wait for an answer at once. The computer writes one answer at a time."""
+"""The maximum number of visitors waiting for an answer. Answers are generated one at a time."""
 
 
 class TeamPage(NamedTuple):
-    """The page of a project: what its link ends with, and the run whose model answers."""
+    """A project's team chat: the token in its link, and the run whose model answers."""
 
     token: str
     run: str
 
 
 def team_page(engine: Engine) -> TeamPage | None:
-    """None where it is switched off."""
+    """Return the project's team chat, or None if it is turned off."""
     stored = json.loads(setting(engine, SETTING) or "null")
     return TeamPage(*stored) if stored else None
 
 
 @router.post("")
 def switch(request: Request, person: Admin, run: FormText, on: FormText = "no") -> Response:
-    """Let this model answer on the page, or switch the page off. Another model takes over with the same link."""
+    """Turn the team chat on with this run's model, or turn it off. Switching models keeps the link."""
     engine = engine_of(request)
-    models(request, run)  # one that answers
+    models(request, run)  # raises unless the run has a language model
     page = team_page(engine)
-    new = (page.token if page else secrets.token_urlsafe(24), run) if on == "yes" else None
-    set_setting(engine, SETTING, json.dumps(new))
-    note(request, person, "opened the page for the team" if new else "closed the page for the team", {"run": run})
+    if on == "yes":
+        token = page.token if page else secrets.token_urlsafe(24)
+        set_setting(engine, SETTING, json.dumps((token, run)))
+        note(request, person, "opened the page for the team", {"run": run})
+    else:
+        set_setting(engine, SETTING, json.dumps(None))
+        note(request, person, "closed the page for the team", {"run": run})
     return go(f"/take?run={quote(run)}#team")
 
 
 class Queue:
-    """Who waits for an answer: each visitor for one, and not too many."""
+    """Limit pending answers to one per visitor and `MAX_WAITING_VISITORS` in total."""
 
     def __init__(self) -> None:
-        self._waiting, self._lock = set[str](), threading.Lock()
+        self._waiting: set[str] = set()
+        self._lock = threading.Lock()
 
     @contextmanager
     def turn(self, visitor: str) -> Iterator[None]:
-        """While an answer is written. Raises UserError where one must wait."""
+        """Hold the visitor's slot while an answer is generated. Raises UserError if no slot is available."""
         with self._lock:
             if visitor in self._waiting:
                 raise UserError(
@@ -99,13 +104,16 @@ def _talk(request: Request, token: str, turns: str, answers: str, message: str) 
 
 
 def _model(request: Request, run: str) -> list[Speaker]:
-    model, facts = models(request, run)[-1][1], facts_of(request)
-    return [Checked(model, facts) if facts else model]
+    _, model = models(request, run)[-1]
+    facts = facts_of(request)
+    if facts:
+        return [Checked(model, facts)]
+    return [model]
 
 
 @open_router.get("/{token}")
 def begin(request: Request, token: str) -> Response:
-    """Write a first message, while the model is loaded."""
+    """Show an empty chat, and load the model in the meantime."""
     run = _run(request, token)
     _, model = models(request, run)[-1]
     if isinstance(model, LocalModel):
@@ -122,7 +130,7 @@ def begin(request: Request, token: str) -> Response:
 def say(
     request: Request, token: str, turns: FormText = "[]", answers: FormText = "[]", message: FormText = ""
 ) -> Response:
-    """Show the talk with the answer. A page without script has none yet: then it waits for it."""
+    """Show the conversation with its answer. Without JavaScript, the answer is generated here instead of streamed."""
     talk = _talk(request, token, turns, answers, message)
     if not talk.answers:
         with request.app.state.queue.turn(_visitor(request)):
@@ -134,13 +142,14 @@ def say(
 def stream(
     request: Request, token: str, turns: FormText = "[]", answers: FormText = "[]", message: FormText = ""
 ) -> Response:
-    """The answer while it is written."""
+    """Stream the answer."""
     talk = _talk(request, token, turns, answers, message)
     return written(request, talk, lambda: _model(request, talk.run), request.app.state.queue.turn(_visitor(request)))
 
 
 def _page(request: Request, token: str, talk: Talk) -> Response:
-    here, name = f"/team/{token}", choices.title(request.app.state.runs, talk.run)
+    address = f"/team/{token}"
+    name = choices.title(request.app.state.runs, talk.run)
     return show(
         request,
         "team.html",
@@ -151,6 +160,6 @@ def _page(request: Request, token: str, talk: Talk) -> Response:
         remembered=remembered(talk),
         saved=False,
         longest=LONGEST,
-        address=here,
-        anew=here,
+        address=address,
+        anew=address,
     )

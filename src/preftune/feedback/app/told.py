@@ -1,4 +1,4 @@
-"""What the team knows about a question, for people who judge its answers, and which words an answer took from it."""
+"""Show annotators the passages retrieved for a question, and find the phrases that an answer copied from them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from preftune.data.records import FACTS, Message
 from preftune.text import FUNCTION_WORDS, length
 
 LONG = 90
-"""Words of passages that are folded first."""
+"""Passages with more words than this in total are collapsed at first."""
 _LINKS = frozenset(("and", "or", "but", "not", "und", "oder", "aber", "nicht", "et", "ou", "y", "和", "或"))
 _IDEOGRAPHS = r"\u3040-\u30ff\u3400-\u9fff"
 _WORD = re.compile(rf"[{_IDEOGRAPHS}]|[^\W{_IDEOGRAPHS}]+(?:[.,'’-][^\W{_IDEOGRAPHS}]+)*")
@@ -20,44 +20,50 @@ _WORD = re.compile(rf"[{_IDEOGRAPHS}]|[^\W{_IDEOGRAPHS}]+(?:[.,'’-][^\W{_IDEOG
 
 @dataclass(frozen=True)
 class Told:
-    """The passages that stood before a question, and the names of their documents. Without any the documents say nothing about it."""
+    """The passages retrieved for a question and their documents' names. Empty if no document was relevant."""
 
     passages: Sequence[str]
     sources: Sequence[str]
 
     @property
     def is_long(self) -> bool:
-        """Whether they would push the answers away."""
+        """Whether the passages would push the answers out of view."""
         return sum(map(length, self.passages)) > LONG
 
 
 def told(prompt: Any) -> Told | None:
-    """What the model was told; None where the question has no facts."""
-    turn = next((turn for turn in prompt if FACTS in turn), None) if isinstance(prompt, list) else None
-    return None if turn is None else Told(passages_in(Message("system", turn["content"])), turn[FACTS]["sources"])
+    """Return the retrieved passages in a stored prompt, or None if it was built without retrieval."""
+    if not isinstance(prompt, list):
+        return None
+    for turn in prompt:
+        if FACTS in turn:
+            return Told(passages_in(Message("system", turn["content"])), turn[FACTS]["sources"])
+    return None
 
 
 def taken(answer: str, prompt: Any) -> list[str]:
-    """The longest runs of words that an answer has in common with what the model was told, and that say more than the question."""
-    known = told(prompt)
-    if known is None:
+    """Return the longest word sequences that an answer shares with the passages and that add to the question."""
+    retrieved = told(prompt)
+    if retrieved is None:
         return []
-    there = [f" {' '.join(_words(passage))} " for passage in known.passages]
-    asked = (
-        {word for turn in prompt if turn["role"] == "user" for word in _words(turn["content"])}
-        | FUNCTION_WORDS
-        | _LINKS
-    )
-    words, found, at = _words(answer), dict[str, None](), 0
-    while at < len(words):
-        end = at
-        while end < len(words) and any(f" {' '.join(words[at : end + 1])} " in text for text in there):
+    passages = [f" {' '.join(_words(passage))} " for passage in retrieved.passages]
+    uninformative = {*FUNCTION_WORDS, *_LINKS}
+    for turn in prompt:
+        if turn["role"] == "user":
+            uninformative.update(_words(turn["content"]))
+    words = _words(answer)
+    phrases = []
+    start = 0
+    while start < len(words):
+        end = start
+        while end < len(words) and any(f" {' '.join(words[start : end + 1])} " in text for text in passages):
             end += 1
-        new = [n for n in range(at, end) if words[n] not in asked]
-        if len(new) > 1 or any(len(words[n]) > 4 or words[n][0].isdigit() for n in new):  # one short word says nothing
-            found[" ".join(words[new[0] : new[-1] + 1])] = None
-        at = max(end, at + 1)
-    return list(found)
+        informative = [index for index in range(start, end) if words[index] not in uninformative]
+        # A single short word is no evidence of copying.
+        if len(informative) > 1 or any(len(words[index]) > 4 or words[index][0].isdigit() for index in informative):
+            phrases.append(" ".join(words[informative[0] : informative[-1] + 1]))
+        start = max(end, start + 1)
+    return list(dict.fromkeys(phrases))
 
 
 def _words(text: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Training from the browser: what there is to learn from, a model, how long it takes, and one button."""
+"""The training form: suggest a method and a model for the annotations, estimate the time, and start the run."""
 
 from __future__ import annotations
 
@@ -59,24 +59,26 @@ from preftune.training.suggested import COMPARISONS, WORDS, Model, speaking, sug
 router = APIRouter(prefix="/train")
 
 TEMPLATE = 25
-"""As many words as a chat template adds to a question and its answers."""
+"""The approximate number of words that a chat template adds to a record."""
 MINUTES = 30
-"""That a training may take, where nobody said it."""
+"""The default time budget of a run."""
 ENOUGH = 20
-"""With fewer records nothing reliable is learned."""
+"""Training on fewer records is not reliable."""
 SHOWN = ("epochs", "lr", "max_length", "prompts_per_step")
-"""Settings with a field of their own."""
+"""Training settings that have a dedicated form field."""
 NAMES = ("title", "method", "model", "other", "lines", "language", "minutes", "own_answers")
-"""The other fields."""
+"""The remaining form fields."""
 OURS = ("data", "eval_data", "eval_fraction", "output", "resume", "restart")
-"""Settings that this page makes."""
-TRAINING, HELD_OUT, FACTS = "training.jsonl", "held-out.jsonl", "facts"
-"""The records of a run and the documents that it reads, in its folder: what people judge or correct later changes nothing of it."""
+"""Settings that this page controls and the user cannot override."""
+# A run's records and documents are copied into its folder, so that later annotations and edits do not affect it.
+TRAINING = "training.jsonl"
+HELD_OUT = "held-out.jsonl"
+FACTS = "facts"
 
 
 @dataclass(frozen=True)
 class Wish:
-    """The form as it was filled in."""
+    """The submitted values of the training form."""
 
     title: str = ""
     method: str = ""
@@ -84,15 +86,15 @@ class Wish:
     other: str = ""
     """A model that is not in the list."""
     values: Mapping[str, str] = field(default_factory=dict)
-    """The settings with fields of their own, where they have a value."""
+    """The non-empty values of `FORM_SETTINGS`."""
     lines: str = ""
-    """Other settings, one key=value a line."""
+    """Further settings, one `key=value` per line."""
     language: str = ""
-    """That the model shall speak: en, zh or other."""
+    """The language that the model should speak: en, zh or other."""
     minutes: str = ""
-    """How long the training may take."""
+    """The time budget."""
     own_answers: str = ""
-    """Whether votes on the answers of models that were trained here teach it, too."""
+    """Whether to also train on votes on the responses of models that were trained here."""
 
     @property
     def chosen(self) -> str:
@@ -100,28 +102,29 @@ class Wish:
         return self.other.strip() if self.model == "other" else self.model
 
     def as_json(self) -> dict[str, Any]:
-        """As plain data, from which `wish` makes it again."""
+        """Return the form as plain data, which `parse_training_form` can read back."""
         return {**{name: getattr(self, name) for name in NAMES}, **self.values}
 
 
 def wish(form: Mapping[str, Any]) -> Wish:
-    """What a form or an earlier run says."""
+    """Parse a submitted form, or the form that an earlier run stored."""
     text = {name: str(value)[:5000] for name, value in form.items()}
-    values = {name: value for name in SHOWN if (value := text.get(name, "").strip())}
+    stripped = {name: text.get(name, "").strip() for name in SHOWN}
+    values = {name: value for name, value in stripped.items() if value}
     return Wish(**{name: text.get(name, "") for name in NAMES}, values=values)
 
 
 @router.get("")
 def form(request: Request, person: Admin, again: Annotated[str, Query(alias="from")] = "") -> Response:
-    """What there is to learn from, and the form. `from` is a run whose settings it begins with."""
+    """Show the available training data and the form. `from` names a run whose settings are filled in."""
     earlier = entry(request.app.state.runs, again).job if again else None
-    asked = earlier.details.get("form", {}) if earlier else request.query_params
-    return _page(request, person, wish(asked))
+    fields = earlier.details.get("form", {}) if earlier else request.query_params
+    return _page(request, person, wish(fields))
 
 
 @router.get("/estimate")
 def estimate(request: Request, person: Admin) -> Response:
-    """How long it takes and whether it fits, for the settings in the form."""
+    """Show the time and memory estimate for the form's settings."""
     asked = wish(request.query_params)
     return show(
         request,
@@ -133,7 +136,7 @@ def estimate(request: Request, person: Admin) -> Response:
 
 @router.get("/models")
 def models(request: Request, person: Admin) -> Response:
-    """Three models, for the language and the time in the form."""
+    """Show three suggested models for the form's language and time budget."""
     asked = wish(request.query_params)
     chosen = _chosen(_suggested(request.app.state.engine, asked), asked)
     return show(request, "suggested.html", person, offers=_offers(request, chosen, asked), form=asked)
@@ -141,7 +144,7 @@ def models(request: Request, person: Admin) -> Response:
 
 @router.post("")
 async def begin(request: Request, person: Admin) -> Response:
-    """Start a training as a process of its own."""
+    """Start a training run in a separate process."""
     asked = wish(await request.form())
     try:
         name = await run_in_threadpool(_start, request, asked)
@@ -153,34 +156,37 @@ async def begin(request: Request, person: Admin) -> Response:
 
 
 def measure_ahead(request: Request) -> None:
-    """Begin to measure what a training takes, so that its page can say it at once."""
-    found = _suggested(request.app.state.engine, Wish())
-    if found and not found[0].draws and len(found[0].records) >= ENOUGH:
-        last = last_training(request.app.state.engine, entries(request.app.state.runs))
-        if model := _beforehand(request, last, _offers(request, found[0], Wish())):
-            _estimate(request, found, Wish(method=found[0].name, model=model))
+    """Start estimating the default run, so that the training page can show the estimate immediately."""
+    options = _suggested(request.app.state.engine, Wish())
+    if not options or options[0].draws or len(options[0].records) < ENOUGH:
+        return
+    last = last_training(request.app.state.engine, entries(request.app.state.runs))
+    model = _beforehand(request, last, _offers(request, options[0], Wish()))
+    if model:
+        _estimate(request, options, Wish(method=options[0].name, model=model))
+
+
+def _model_kind(chosen: Suggestion) -> str:
+    return "draws" if chosen.draws else "answers"
 
 
 def _models(runs: Path, chosen: Suggestion) -> dict[str, str]:
-    """The titles of models that were trained here and can learn from this, by their folders."""
-    return {
-        str(one.folder / FINAL): one.title
-        for one in choices.trained(runs, "draws" if chosen.draws else "answers").values()
-    }
+    """Return the titles of this app's trained models that can be trained further on this data, by folder."""
+    return {str(run.folder / FINAL): run.title for run in choices.trained(runs, _model_kind(chosen)).values()}
 
 
 @dataclass(frozen=True)
 class LastTraining:
-    """The newest model that learned from a project's judgements."""
+    """The newest model trained on a project's annotations."""
 
     model: Entry
     new: int
-    """Questions that were judged since, and that a next model would learn from."""
+    """The number of questions annotated since then that a new model would be trained on."""
     growth: float
-    """Their judgements, for each one that it learned from."""
+    """Their annotations, as a fraction of those that the model was trained on."""
 
     def got_worse(self, engine: Engine, runs: Path) -> bool:
-        """Whether people prefer the answers from before it, or most of its own are empty or repeat themselves."""
+        """Return whether people prefer the previous model, or most of this one's answers are empty or repetitive."""
         compared = comparison(engine, runs, self.model.name)
         if compared is None:
             return False
@@ -189,96 +195,107 @@ class LastTraining:
 
 
 def learned(one: Entry, project: str) -> set[int]:
-    """The judgements of the project that a run learned from."""
-    return from_ranges(one.run.judgements.get(project, "")) if one.run else set()
+    """Return the ids of the project's annotations that a run was trained on."""
+    if not one.run:
+        return set()
+    return from_ranges(one.run.judgements.get(project, ""))
 
 
 def last_training(engine: Engine, found: Sequence[Entry], kind: str = "answers") -> LastTraining | None:
-    """The last one among these runs that made a model of this kind, as `choices.kind_of` says it."""
+    """Return the newest finished run in `found` that trained a model of this kind on the project's annotations."""
     project = project_id(engine)
-    for one in found:
-        if one.state == "finished" and (ids := learned(one, project)) and choices.kind_of(one.folder) == kind:
+    for run in found:
+        if run.state != "finished":
+            continue
+        ids = learned(run, project)
+        if ids and choices.kind_of(run.folder) == kind:
             prompts = select_training_prompts(judged_since(engine, max(ids)), project_split_rule(engine))
             new = [key_of(prompt) for prompt in prompts]
-            return LastTraining(one, len(set(new)), len(new) / len(ids))
+            return LastTraining(run, len(set(new)), len(new) / len(ids))
     return None
 
 
-def _beforehand(request: Request, found: LastTraining | None, offers: Sequence[Offer]) -> str:
-    """The model that is chosen at first: the project goes on with its own one, unless it got worse."""
-    if found and not found.got_worse(request.app.state.engine, request.app.state.runs):
-        return str(found.model.folder / FINAL)
+def _beforehand(request: Request, last: LastTraining | None, offers: Sequence[Offer]) -> str:
+    """Return the preselected model: the project's latest one unless it got worse, otherwise the first suggestion."""
+    if last and not last.got_worse(request.app.state.engine, request.app.state.runs):
+        return str(last.model.folder / FINAL)
     return offers[0].model.name if offers else ""
 
 
 @dataclass(frozen=True)
 class Offer:
-    """A model that is suggested, and what its training takes; `pending` until that is known."""
+    """A suggested model, with the estimate for training it. The estimate is `pending` until it is known."""
 
     model: Model
     takes: RunEstimate
     here: bool
-    """Whether it is on this computer already."""
+    """Whether the model is already downloaded."""
 
 
 def _offers(request: Request, chosen: Suggestion, asked: Wish) -> list[Offer]:
-    """Three models for the language and the time that were asked for. None for pictures."""
+    """Suggest three models for the form's language and time budget. There are no suggestions for images."""
     if chosen.draws:
         return []
-    needs = (
-        request.app.state.estimates.models() if find(chosen.method).loss else []
-    )  # who samples takes as long as its answers are
+    needs = []  # the time of an online method depends on the length of its samples
+    if find(chosen.method).loss:
+        needs = request.app.state.estimates.models()
     share = _share(chosen)
-    takes = {one.name: ordinary(one, share) for one in needs or ()}
-    language, minutes = (
-        asked.language or _language(chosen),
-        int(asked.minutes) if asked.minutes.isdecimal() else MINUTES,
-    )
-    own = [replace(one, seconds=60 * (takes[one.name].minutes or (0,))[0]) for one in needs or ()]
-    best = [model for model, _ in suggest(language, minutes, own)] if own else speaking(language)[:3]
-    return [
-        Offer(one, takes.get(one.name, RunEstimate(pending=needs is None, later=True)), is_here(one.name))
-        for one in best
-    ]
+    estimates = {need.name: ordinary(need, share) for need in needs or ()}
+    language = asked.language or _language(chosen)
+    minutes = int(asked.minutes) if asked.minutes.isdecimal() else MINUTES
+    scaled_needs = [replace(need, seconds=60 * (estimates[need.name].minutes or (0,))[0]) for need in needs or ()]
+    if scaled_needs:
+        best = [model for model, _ in suggest(language, minutes, scaled_needs)]
+    else:
+        best = speaking(language)[:3]
+    unknown = RunEstimate(pending=needs is None, later=True)
+    return [Offer(model, estimates.get(model.name, unknown), is_here(model.name)) for model in best]
 
 
 def _share(chosen: Suggestion) -> float:
-    """How many words it has to learn from, compared with an ordinary training."""
-    texts = (
-        text for one in chosen.records for text in (as_text(one.prompt), *(response.text for response in one.responses))
-    )
-    return (1 - FIFTH) * (sum(map(length, texts)) + TEMPLATE * len(chosen.records)) / (COMPARISONS * WORDS)
+    """Return the number of training words, relative to that of a typical run."""
+    words = 0
+    for record in chosen.records:
+        words += length(as_text(record.prompt))
+        words += sum(length(response.text) for response in record.responses)
+    return (1 - FIFTH) * (words + TEMPLATE * len(chosen.records)) / (COMPARISONS * WORDS)
 
 
 def _language(chosen: Suggestion) -> str:
-    """The language of the questions, as far as letters show it: en, zh or other."""
-    text = " ".join(as_text(one.prompt) for one in chosen.records)
-    accents = sum(letter.isalpha() and not letter.isascii() for letter in text)
-    return "zh" if is_chinese(text) else "other" if 200 * accents > len(text) else "en"
+    """Guess the questions' language from their letters: en, zh or other."""
+    text = " ".join(as_text(record.prompt) for record in chosen.records)
+    if is_chinese(text):
+        return "zh"
+    non_ascii_letters = sum(letter.isalpha() and not letter.isascii() for letter in text)
+    if 200 * non_ascii_letters > len(text):
+        return "other"
+    return "en"
 
 
 def _page(request: Request, person: Any, asked: Wish, mistake: str = "") -> Response:
-    engine, runs = request.app.state.engine, request.app.state.runs
-    found, known = _suggested(engine, asked), entries(runs)
-    chosen = next((one for one in found if one.name == asked.method), found[0] if found else None)
-    if chosen is None:
+    engine = request.app.state.engine
+    runs = request.app.state.runs
+    options = _suggested(engine, asked)
+    jobs = entries(runs)
+    if not options:
         return show(request, "train.html", person, chosen=None, judged=bool(counted(engine)[0]))
+    chosen = next((option for option in options if option.name == asked.method), options[0])
     models = _models(runs, chosen)
     asked = replace(asked, language=asked.language or _language(chosen), minutes=asked.minutes or str(MINUTES))
     offers = _offers(request, chosen, asked)
-    last = last_training(engine, known, "draws" if chosen.draws else "answers")
+    last = last_training(engine, jobs, _model_kind(chosen))
     offered = [*(offer.model.name for offer in offers), *models, "other"]
     if asked.model and asked.model not in offered:
         asked = replace(asked, model="other", other=asked.model)
-    asked = replace(asked, title=asked.title or _free_title(known), method=chosen.name)
+    asked = replace(asked, title=asked.title or _free_title(jobs), method=chosen.name)
     asked = replace(asked, model=asked.model or _beforehand(request, last, offers) or offered[0])
-    people = {comparison.annotator for one in chosen.records for comparison in one.comparisons if comparison.annotator}
+    annotators = {vote.annotator for record in chosen.records for vote in record.comparisons if vote.annotator}
     return show(
         request,
         "train.html",
         person,
         400 if mistake else 200,
-        found=found,
+        found=options,
         chosen=chosen,
         models=models,
         offers=offers,
@@ -286,10 +303,10 @@ def _page(request: Request, person: Any, asked: Wish, mistake: str = "") -> Resp
         form=asked,
         fields=_fields(chosen),
         agreement=_agreement(engine, chosen),
-        people=len(people),
+        people=len(annotators),
         mistake=mistake,
-        estimate=_estimate(request, found, asked),
-        waiting=any(one.job and one.job.active for one in known),
+        estimate=_estimate(request, options, asked),
+        waiting=any(run.job and run.job.active for run in jobs),
         reads=not chosen.draws and facts_of(request) is not None,
         own_votes=votes_on_own_answers(engine),
         kept_aside=_count_held_out_prompts(engine, chosen),
@@ -298,7 +315,7 @@ def _page(request: Request, person: Any, asked: Wish, mistake: str = "") -> Resp
 
 
 def _count_held_out_prompts(engine: Engine, chosen: Suggestion) -> int:
-    """Return how many questions the comparison after this training would have; 0 if there will be no such comparison."""
+    """Return the number of questions in the comparison after this run, or 0 if there will be no comparison."""
     if chosen.draws:
         return 0
     try:
@@ -309,42 +326,46 @@ def _count_held_out_prompts(engine: Engine, chosen: Suggestion) -> int:
 
 
 def _suggested(engine: Engine, asked: Wish) -> list[Suggestion]:
-    """What there is to learn from, best first. It is worked out anew when the project has changed."""
+    """Return the methods that fit the annotations, best first. The result is cached until the project changes."""
     return _suggestions(engine, bool(asked.own_answers), changes(engine))
 
 
 @lru_cache(maxsize=4)
 def _suggestions(engine: Engine, own_answers: bool, changes: Hashable) -> list[Suggestion]:
-    there = [task for task in all_tasks(engine) if task.removed is None and task.judgements and task.guideline.strip()]
-    guideline = max(there, key=lambda task: task.judgements).guideline.strip() if there else ""
+    guided = [task for task in all_tasks(engine) if task.removed is None and task.judgements and task.guideline.strip()]
+    guideline = ""
+    if guided:
+        guideline = max(guided, key=lambda task: task.judgements).guideline.strip()
     return suggestions(records_of(engine, own_answers=own_answers)[0], guideline)
 
 
 def _agreement(engine: Engine, chosen: Suggestion) -> AnnotatorAgreement | None:
-    """How far people agree on what the model learns from; None if nothing was judged twice."""
-    return next((one for one in report(engine).agreements if one.about == ABOUT.get(chosen.method)), None)
+    """Return the inter-annotator agreement on the training signal, or None if no item was annotated twice."""
+    return next((row for row in report(engine).agreements if row.about == ABOUT.get(chosen.method)), None)
 
 
 def _fields(chosen: Suggestion) -> list[tuple[SettingRow, str]]:
-    """The settings with a field of their own, and the value that each has if it is left empty."""
+    """Return the settings that have a form field, each with its default value."""
     rows = {row.key: row for row in keys(find(chosen.method).config)}
     return [(rows[name], chosen.settings.get(name, rows[name].default)) for name in SHOWN if name in rows]
 
 
 def command(chosen: Suggestion, asked: Wish, facts: Path | None = None) -> tuple[str, list[str]]:
-    """The method and the settings of a training, all but its data and output. Before each question stands what the `facts` say.
+    """Return a run's method and `key=value` settings, without data and output. `facts` turns on retrieval.
 
-    Raises UserError for what this page sets itself.
+    Raises UserError if the user overrides one of `RESERVED_SETTINGS`.
     """
     lines = [line.strip() for line in asked.lines.splitlines() if line.strip()]
     given = dict(line.removeprefix("--").split("=", 1) for line in lines if "=" in line)
-    if wrong := next((line for line in lines if "=" not in line), None):
+    malformed = next((line for line in lines if "=" not in line), None)
+    if malformed:
         raise UserError(
-            t("{word!r} is no setting", wrong), fix="Write key=value, for instance lr=1e-5 or method.beta=0.2."
+            t("{word!r} is no setting", malformed), fix="Write key=value, for instance lr=1e-5 or method.beta=0.2."
         )
     given = {name.strip(): value.strip() for name, value in given.items()}
-    if ours := next((name for name in given if name.partition(".")[0] in OURS), None):
-        raise UserError(t("`{key}` is set by this page", ours), fix="Remove the line.")
+    reserved = next((name for name in given if name.partition(".")[0] in OURS), None)
+    if reserved:
+        raise UserError(t("`{key}` is set by this page", reserved), fix="Remove the line.")
     if not asked.chosen:
         raise UserError(
             "no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub."
@@ -352,44 +373,51 @@ def command(chosen: Suggestion, asked: Wish, facts: Path | None = None) -> tuple
     method = given.pop("use", chosen.method)
     if is_code(method):
         raise UserError("a method in a file works with the command `preftune train` alone", where="use")
-    own = {} if method == chosen.method else {**BY_METHOD[chosen.method], **chosen.more}
-    defaults = {name: value for name, value in chosen.settings.items() if name not in own}
-    if given.get("lora") in ("null", "none"):  # all weights need a lower rate: that of the method
+    defaults = dict(chosen.settings)
+    if method != chosen.method:  # drop the settings that are specific to the suggested method
+        for name in (*BY_METHOD[chosen.method], *chosen.more):
+            defaults.pop(name, None)
+    if given.get("lora") in ("null", "none"):  # full fine-tuning needs the method's lower default learning rate
         defaults.pop("lr", None)
-    reads = {"facts": json.dumps(str(facts)), "data.system": "join"} if facts and not chosen.draws else {}
-    settings = {"model": json.dumps(asked.chosen), **reads, **defaults, **asked.values, **given}
+    retrieval = {}
+    if facts and not chosen.draws:
+        retrieval = {"facts": json.dumps(str(facts)), "data.system": "join"}
+    settings = {"model": json.dumps(asked.chosen), **retrieval, **defaults, **asked.values, **given}
     return method, [f"{name}={value}" for name, value in settings.items()]
 
 
-def _chosen(found: Sequence[Suggestion], asked: Wish) -> Suggestion:
-    chosen = next((one for one in found if one.name == asked.method), None)
+def _chosen(options: Sequence[Suggestion], asked: Wish) -> Suggestion:
+    chosen = next((option for option in options if option.name == asked.method), None)
     if chosen is None:
         raise UserError("there is nothing to learn from yet", fix="Let people judge first.")
     return chosen
 
 
-def _estimate(request: Request, found: Sequence[Suggestion], asked: Wish) -> RunEstimate:
+def _estimate(request: Request, options: Sequence[Suggestion], asked: Wish) -> RunEstimate:
     estimates: Estimates = request.app.state.estimates
     try:
-        chosen, facts = _chosen(found, asked), facts_of(request)
+        chosen = _chosen(options, asked)
+        facts = facts_of(request)
         method, settings = command(chosen, asked, facts.path if facts else None)
         load(find(method).config, None, [*settings, "data=records", "eval_data=records", "output=run"])
         if chosen.draws:
             return RunEstimate(later=True)
-        if offer := next(
-            (one for one in _offers(request, chosen, asked) if one.model.name == asked.model and not one.here), None
-        ):
-            return RunEstimate(later=True) if asked.values or asked.lines else offer.takes
-        return estimates.of([method, *settings], split(chosen.records, project_split_rule(request.app.state.engine))[0])
+        for offer in _offers(request, chosen, asked):
+            if offer.model.name == asked.model and not offer.here:  # measuring would download the model
+                return RunEstimate(later=True) if asked.values or asked.lines else offer.takes
+        training, _ = split(chosen.records, project_split_rule(request.app.state.engine))
+        return estimates.of([method, *settings], training)
     except UserError as error:
         return refused(error)
 
 
 def _start(request: Request, asked: Wish) -> str:
-    """Write the records into a new folder and start the training there. Returns the folder's name."""
-    engine, runs = request.app.state.engine, request.app.state.runs
-    found = _suggested(engine, asked)
-    chosen, facts = _chosen(found, asked), facts_of(request)
+    """Write the records to a new run folder, start training there, and return the folder's name."""
+    engine = request.app.state.engine
+    runs = request.app.state.runs
+    options = _suggested(engine, asked)
+    chosen = _chosen(options, asked)
+    facts = facts_of(request)
     folder = choices.new_folder(runs, asked.title)
     try:
         method, settings = command(chosen, asked, folder / FACTS if facts else None)
@@ -410,18 +438,21 @@ def _start(request: Request, asked: Wish) -> str:
     except BaseException:
         shutil.rmtree(folder)
         raise
-    judged = {number for one in training for number in one.meta["judgements"]}
+    judged = {number for record in training for number in record.meta["judgements"]}
     details = {
-        "minutes": _estimate(request, found, asked).minutes,
+        "minutes": _estimate(request, options, asked).minutes,
         "form": asked.as_json(),
         "learned": len(training),
         "held_out": len(held_out),
-        "tasks": [one.task for one in learned_from(engine, judged)],
+        "tasks": [source.task for source in learned_from(engine, judged)],
     }
     background.start(folder, asked.title.strip() or folder.name, [["train", method, *words]], details)
     return folder.name
 
 
-def _free_title(known: Sequence[Entry]) -> str:
-    titles = {one.title for one in known}
-    return next(title for number in range(1, len(titles) + 2) if (title := f"Model {number}") not in titles)
+def _free_title(jobs: Sequence[Entry]) -> str:
+    titles = {job.title for job in jobs}
+    number = 1
+    while f"Model {number}" in titles:
+        number += 1
+    return f"Model {number}"

@@ -1,4 +1,4 @@
-"""From a file to a task: upload it, see what it was read as, say what people do with it."""
+"""Data import pages: upload files, preview how they are parsed, and create an annotation task from them."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ from preftune.text import ENCODINGS
 router = APIRouter(prefix="/upload")
 MOST_FILES = 50
 LOOKED_AT = 1000
-"""Rows of each file that the preview reads; all are read when they are added."""
+"""Rows per file that the preview reads. The import itself reads all of them."""
 _TYPED = ("name", "overlap", "guideline", "scale", "lowest", "highest", "attributes", "categories", "asks")
 _TICKED = ("strength", "comments")
 
 
 @router.get("")
 def choose(request: Request, person: Admin, task: int = 0) -> Response:
-    """The form for files and pasted text; for more items of a task it says which."""
+    """Show the upload form. `task` names an existing task to add the items to."""
     return _choose(request, person, task)
 
 
@@ -58,17 +58,18 @@ def _choose(request: Request, person: Person, task: int, error: UserError | None
 
 @router.post("")
 async def send(request: Request, person: Admin) -> Response:
-    """Store files or pasted text. They stream to the disk."""
+    """Store uploaded files or pasted text. Files are streamed to disk."""
     try:
         async with request.form(max_files=MOST_FILES, max_fields=10, max_part_size=2 * 2**20) as form:
             files: list[tuple[str, IO[bytes]]] = [
-                (one.filename, one.file)
-                for one in form.getlist("files")
-                if isinstance(one, UploadFile) and one.filename
+                (part.filename, part.file)
+                for part in form.getlist("files")
+                if isinstance(part, UploadFile) and part.filename
             ]
-            text, task = str(form.get("text", "")).strip("\r\n"), str(form.get("task", "0"))
-            if text.strip():  # cells that are copied from a spreadsheet have tabs between them
-                name = "questions.tsv" if "\t" in text else "questions.txt"
+            text = str(form.get("text", "")).strip("\r\n")
+            task = str(form.get("task", "0"))
+            if text.strip():
+                name = "questions.tsv" if "\t" in text else "questions.txt"  # spreadsheet cells are pasted with tabs
                 files.append((name, io.BytesIO(text.encode())))
             into = int(task) if task.isascii() and task.isdigit() else 0
             try:
@@ -81,29 +82,29 @@ async def send(request: Request, person: Admin) -> Response:
 
 
 def _keep(request: Request, files: list[tuple[str, IO[bytes]]], into: int) -> Upload:
-    """Store files. For more questions of a task they are read as its newest ones, if they have the same columns."""
+    """Store files. Files for an existing task are parsed like its latest addition if they have the same columns."""
     engine = request.app.state.engine
-    upload = uploads.keep(engine, files, {"task": into} if into else {})
-    before = (
-        next((one.reading for one in additions(engine, into) if one.reading and one.removed is None), None)
-        if into
-        else None
+    if not into:
+        return uploads.keep(engine, files, {})
+    upload = uploads.keep(engine, files, {"task": into})
+    previous = next(
+        (added.reading for added in additions(engine, into) if added.reading and added.removed is None), None
     )
-    if before:
-        with suppress(UserError):  # the page says what is wrong
-            upload.choose({"task": into, **upload_content.as_before(upload, before)})
+    if previous:
+        with suppress(UserError):  # the preview reports the problem
+            upload.choose({"task": into, **upload_content.as_before(upload, previous)})
     return upload
 
 
 @router.get("/{token}")
 def look(request: Request, person: Admin, token: str) -> Response:
-    """What the files were read as, and the task that will be made of them."""
+    """Show how the files were parsed, and the task that they will become."""
     return _look(request, person, _open(request, token))
 
 
 @router.post("/{token}")
 async def decide(request: Request, person: Admin, token: str) -> Response:
-    """Remember what was chosen; then show it, add the items, or forget the files."""
+    """Save the user's choices, then refresh the preview, add the items, or discard the files."""
     form = texts_in(await request.form(max_fields=5000))
     upload = _open(request, token)
     if form.get("action") == "cancel":
@@ -132,93 +133,119 @@ def _open(request: Request, token: str) -> Upload:
     return upload
 
 
+def _target_task(request: Request, choices: Mapping[str, Any]) -> Task | None:
+    """Return the existing task that the items are added to, or None for a new task."""
+    if not choices.get("task"):
+        return None
+    return task_of(request, choices["task"])
+
+
 def _chosen(before: Mapping[str, Any], form: Mapping[str, str]) -> dict[str, Any]:
-    """The choices with what the form says. What nobody has changed is left open, so that it follows the other choices."""
+    """Merge the form into the saved choices. Untouched fields stay unset, so that they follow the other choices."""
     choices = {**before, **{name: form[name] for name in _TYPED if name in form}}
-    choices |= {name: form.get(name, "") for name in _TICKED if "asks" in form}
-    choices |= {"kind": form["kind"]} if form.get("kind") != form.get("was-kind") else {}
-    if (task := form.get("into", "")).isascii() and task.isdigit():
+    if "asks" in form:
+        choices |= {name: form.get(name, "") for name in _TICKED}
+    if form.get("kind") != form.get("was-kind"):
+        choices["kind"] = form["kind"]
+    task = form.get("into", "")
+    if task.isascii() and task.isdigit():
         choices["task"] = int(task)
-    choices |= {
-        name: form[name] for name in ("sheet", "encoding") if name in form and form[name] != form.get(f"was-{name}")
-    }
-    tables, shown = before.get("tables", {}), before.get("sheet", "")  # what was chosen for other sheets stays
-    return {**choices, "tables": {**tables, shown: _about_table(tables.get(shown, {}), form)}}
+    for name in ("sheet", "encoding"):
+        if name in form and form[name] != form.get(f"was-{name}"):
+            choices[name] = form[name]
+    tables = before.get("tables", {})
+    sheet = before.get("sheet", "")  # the choices for other sheets are kept
+    return {**choices, "tables": {**tables, sheet: _about_table(tables.get(sheet, {}), form)}}
 
 
 def _about_table(before: Mapping[str, Any], form: Mapping[str, str]) -> dict[str, Any]:
-    """What was chosen for a table: the line of its `heading`, and the `roles` of its columns."""
-    table, known = {**before}, before.get("roles", {})
-    if (line := form.get("heading", "")) != form.get("was-heading", "") and line.isascii() and line.isdigit():
+    """Merge the form into one table's choices: the line of its `heading` and the `roles` of its columns."""
+    table = {**before}
+    line = form.get("heading", "")
+    if line != form.get("was-heading", "") and line.isascii() and line.isdigit():
         table["heading"] = int(line)
     numbers = [number for number in range(len(form)) if f"column-{number}" in form]
-    was = {form[f"column-{number}"]: form.get(f"was-{number}", "") for number in numbers}
+    shown_roles = {form[f"column-{number}"]: form.get(f"was-{number}", "") for number in numbers}
     roles = {form[f"column-{number}"]: form.get(f"role-{number}", "") for number in numbers}
     roles |= {column: role for column, role in _answer(form.get("use", "")).items() if column in roles}
-    if roles != was or "use" in form:
-        unused = lambda column: "" if was[column] or known.get(column) == "" else None
-        table["roles"] = {column: role or unused(column) for column, role in roles.items()}
+    if roles != shown_roles or "use" in form:
+        saved_roles = before.get("roles", {})
+        table["roles"] = {}
+        for column, role in roles.items():
+            # An empty role means that the user cleared it. None means that the column never had one.
+            is_decided = role or shown_roles[column] or saved_roles.get(column) == ""
+            table["roles"][column] = role if is_decided else None
     return table
 
 
 def _answer(text: str) -> dict[str, str]:
-    """The roles in the button that answers a question about the columns."""
+    """Parse the column roles in the value of a button that answers a question about the columns."""
     try:
-        said = json.loads(text or "{}")
+        roles = json.loads(text or "{}")
     except ValueError:
-        said = {}
-    return {column: role for column, role in said.items() if isinstance(role, str)} if isinstance(said, dict) else {}
+        return {}
+    if not isinstance(roles, dict):
+        return {}
+    return {column: role for column, role in roles.items() if isinstance(role, str)}
 
 
 def _kind(content: UploadContent, choices: Mapping[str, Any], into: Task | None) -> tuple[str, list[str]]:
-    """What will be done with the files, and what else could be."""
+    """Return the task kind to use for the files, and all possible kinds."""
     possible = [kind for kind in content.kinds if into is None or kind in (into.kind, IMPORT)]
     chosen = choices.get("kind", "")
-    return chosen if chosen in possible else next(iter(possible), ""), possible
+    if chosen not in possible:
+        chosen = next(iter(possible), "")
+    return chosen, possible
 
 
 def _of_reading(choices: Mapping[str, Any]) -> list[Any]:
-    """What the choices say of how files are read."""
+    """Return the choices that affect how the files are parsed."""
     tables = {name: table for name, table in choices.get("tables", {}).items() if table}
     return [choices.get("sheet"), choices.get("encoding"), tables]
 
 
 def _look(request: Request, person: Person, upload: Upload, error: UserError | None = None) -> Response:
-    choices, engine = upload.choices, request.app.state.engine
-    into = task_of(request, choices["task"]) if choices.get("task") else None
+    choices = upload.choices
+    engine = request.app.state.engine
+    into = _target_task(request, choices)
+    into_id = into.id if into else None
     try:
         content = upload_content.read(upload, LOOKED_AT)
         sheets = upload_content.sheets_of(upload)
     except UserError as unreadable:
         upload.remove()
-        return _choose(request, person, into.id if into else 0, unreadable)
+        return _choose(request, person, into_id or 0, unreadable)
     kind, possible = _kind(content, choices, into)
     seen = {"reading": _of_reading(choices), "chosen": choices.get("kind"), "kind": kind, "read_as": content.read_as}
     upload.choose({**choices, "seen": seen})
     items, too_few = ([], 0) if kind in ("", IMPORT) else content.items(kind)
     items, equal = without_equal(items, kind)
-    count = len(content.judged) if kind == IMPORT else count_new(engine, items, into.id if into else None)
-    there = task_with(engine, items[:LOOKED_AT], kind) if into is None and items else None
-    example = content.judged[0].item if kind == IMPORT else next(iter(items), None)
-    options = into.options if into else {**KINDS.get(kind, KINDS["pair"]).options, "comments": True}
+    existing_task = task_with(engine, items[:LOOKED_AT], kind) if into is None and items else None
     if kind == IMPORT:
-        judged = content.judged[0].kind
-        options = options_for(judged, [one for one in content.judged if one.kind == judged])
+        count = len(content.judged)
+        example: Item | None = content.judged[0].item
+        example_kind = content.judged[0].kind
+        options: Mapping[str, Any] = options_for(
+            example_kind, [row for row in content.judged if row.kind == example_kind]
+        )
+    else:
+        count = count_new(engine, items, into_id)
+        example = next(iter(items), None)
+        example_kind = kind
+        options = into.options if into else {**KINDS.get(kind, KINDS["pair"]).options, "comments": True}
     if into is None and kind not in ("", IMPORT) and "asks" in choices:
         try:
             options = {**options, **settings_in(choices, kind)["options"]}
-        except UserError as wrong:
-            error = error or wrong
-    example = example and told(example, facts_of(request))
-    work = (
-        None
-        if example is None
-        else _as_work(content.judged[0].kind if kind == IMPORT else kind, example, options, content, kind)
-    )
+        except UserError as invalid:
+            error = error or invalid
+    work = None
+    if example is not None:
+        work = _as_work(example_kind, told(example, facts_of(request)), options, content, kind)
     names = {task.name for task in all_tasks(engine) if task.removed is None}
-    answers = "/generate" in request.app.state.addresses
-    may_write = answers and kind != IMPORT and (into is None or into.kind == "pair")
-    alone = len(_with_one_answer(request, upload, content, into, LOOKED_AT)) if may_write else 0
+    can_generate = "/generate" in request.app.state.addresses
+    single_answer_count = 0
+    if can_generate and kind != IMPORT and (into is None or into.kind == "pair"):
+        single_answer_count = len(_with_one_answer(request, upload, content, into, LOOKED_AT))
     return show(
         request,
         "preview.html",
@@ -234,7 +261,7 @@ def _look(request: Request, person: Person, upload: Upload, error: UserError | N
         too_few=too_few,
         equal=equal,
         known=max(0, len(items) - count),
-        there=there,
+        there=existing_task,
         item=work,
         options=options,
         roles=ROLES,
@@ -244,14 +271,14 @@ def _look(request: Request, person: Person, upload: Upload, error: UserError | N
         encoding=choices.get("encoding") or next(filter(None, map(guessed_encoding, upload.files)), ""),
         error=error,
         most=MOST_PEOPLE,
-        answers=answers,
-        alone=alone,
+        answers=can_generate,
+        alone=single_answer_count,
         name=choices.get("name") or _free(upload.files[0].stem, names),
     )
 
 
 def _as_work(kind: str, item: Item, options: Mapping[str, Any], content: UploadContent, chosen: str) -> Work:
-    """An item as annotators will see it; with its judgement where that is imported."""
+    """Return an item as annotators will see it, with its annotation if annotations are imported."""
     texts = tuple(text for text, _ in item.responses)
     value = content.judged[0].value if chosen == IMPORT else None
     shown = tuple(range(len(texts)))
@@ -261,24 +288,28 @@ def _as_work(kind: str, item: Item, options: Mapping[str, Any], content: UploadC
 
 
 def _free(name: str, taken: set[str]) -> str:
-    return next(
-        free for free in (name, *(f"{name} ({number})" for number in range(2, len(taken) + 3))) if free not in taken
-    )
+    candidate = name
+    number = 1
+    while candidate in taken:
+        number += 1
+        candidate = f"{name} ({number})"
+    return candidate
 
 
 def _with_one_answer(
-    request: Request, upload: Upload, content: UploadContent, into: Task | None, most: int | None = None
+    request: Request, upload: Upload, content: UploadContent, into: Task | None, max_rows: int | None = None
 ) -> list[Example]:
-    """The questions with one answer. Those of last week have a second one in the task already."""
-    there = answers_in(request.app.state.engine, into.id) if into else set()
-    found = upload_content.with_one_answer(upload, content, most)
-    return [one for one in found if (prompt_key(one), one.responses[0].text) not in there]
+    """Return the questions with only one answer, except those that already have a second one in the task."""
+    existing = answers_in(request.app.state.engine, into.id) if into else set()
+    examples = upload_content.with_one_answer(upload, content, max_rows)
+    return [example for example in examples if (prompt_key(example), example.responses[0].text) not in existing]
 
 
 def _let_write(request: Request, person: Person, upload: Upload) -> None:
-    """Add the pairs that are there, and keep the questions with one answer for a model, which writes the second."""
-    content, choices = upload_content.read(upload), upload.choices
-    into = task_of(request, choices["task"]) if choices.get("task") else None
+    """Add the complete pairs, and set the single-answer questions aside for a model to generate a second answer."""
+    content = upload_content.read(upload)
+    choices = upload.choices
+    into = _target_task(request, choices)
     formats.write(_with_one_answer(request, upload, content, into), upload.with_one_answer)
     if _kind(content, choices, into)[0] == "pair":
         into = task_of(request, _add(request, person, upload))
@@ -287,19 +318,21 @@ def _let_write(request: Request, person: Person, upload: Upload) -> None:
 
 
 def _add(request: Request, person: Person, upload: Upload) -> int:
-    """Add all that is in the files to a task, and return it."""
-    engine, choices = request.app.state.engine, upload.choices
-    into = task_of(request, choices["task"]) if choices.get("task") else None
-    seen = choices.get("seen", {})  # what the page showed is read in the same way
-    if seen.get("reading") != _of_reading(choices):  # changed with the same click
+    """Add everything in the files to a task, and return the task's id."""
+    engine = request.app.state.engine
+    choices = upload.choices
+    into = _target_task(request, choices)
+    seen = choices.get("seen", {})  # parse the files exactly as the preview did
+    if seen.get("reading") != _of_reading(choices):  # the parsing choices changed in the same submission
         seen = {"chosen": choices.get("kind"), "kind": _kind(upload_content.read(upload, LOOKED_AT), choices, into)[0]}
     kind = seen["kind"] if seen["chosen"] == choices.get("kind") else choices["kind"]
     content = upload_content.read(upload, kind=kind, read_as=seen.get("read_as"))
     source = ", ".join(path.name for path in upload.files)
     names = {task.name: task.id for task in all_tasks(engine) if task.removed is None}
-    name = (
-        into.name if into else " ".join(choices.get("name", "").split())[:100] or _free(upload.files[0].stem, {*names})
-    )
+    if into:
+        name = into.name
+    else:
+        name = " ".join(choices.get("name", "").split())[:100] or _free(upload.files[0].stem, {*names})
     if into is None and name in names:
         raise UserError(
             "there is a task with this name already",
