@@ -1,1 +1,1 @@
-"""What a config may hold, and how YAML files and `key=value` words become one. No torch."""
+"""Config schemas, and their loading from YAML files and `key=value` overrides. Does not import torch."""

@@ -1,22 +1,22 @@
-"""Settings with a few fixed values. Commands, configs and Python share them, so this module imports nothing heavy."""
+"""Enumerated setting values shared by the CLI, configs and the Python API. This module has no heavy imports."""
 
 import re
 from typing import Literal
 
 OnError = Literal["auto", "stop", "skip"]
-"""Rows that cannot be used: auto drops up to 1% of all rows, stop allows none, skip drops all."""
+"""What to do with invalid rows: auto drops up to 1% of all rows, stop allows none, skip drops all."""
 Precision = Literal["auto", "fp32", "bf16"]
-"""Number format of matrix products."""
+"""The floating-point format of matrix multiplications."""
 SystemTurns = Literal["keep", "join"]
-"""What happens to system turns: join = their text goes into the first user turn if the chat template takes none."""
+"""How system turns are handled: join moves their text into the first user turn if the chat template has no such role."""
 Form = Literal["gguf", "merged", "adapter"]
-"""What a trained model is written as, for others to run it."""
+"""The format in which a trained model is exported."""
 
 
 OWN_FUNCTIONS = ("loss", "advantages", "logits")
-"""Settings that name a function of the user's own, whose parameters become settings of the method."""
+"""Settings that name a custom function, whose parameters become settings of the method."""
 
 
 def is_code(word: str) -> bool:
-    """Whether a setting names code of the user's own: `file.py:name` or `module:name`."""
+    """Return whether a value refers to custom code, as `file.py:name` or `module:name`."""
     return re.fullmatch(r"[\w./\\-]+(?<!/):[A-Za-z_]\w*", word) is not None

@@ -1,7 +1,7 @@
-"""What earlier releases called things. Old names go on to work and mean the same; help and schemas show today's alone. No torch.
+"""Backward compatibility for settings. Legacy names keep working; help and schemas show only the current ones.
 
-Renaming a setting, a value or an environment variable takes a line here. So does a new setting whose default changes what a run does: a
-run that began before has no value for it.
+Add an entry here when you rename a setting, a value or an environment variable. Also add one for a new setting whose
+default changes behaviour, because runs that started earlier have no value for it. Does not import torch.
 """
 
 from __future__ import annotations
@@ -22,74 +22,83 @@ SETTINGS = {
     "rollout.ahead": "rollout.asynchronous",
     "rollout.vllm.url": "rollout.vllm.urls",
 }
-"""Old name: today's."""
+"""Legacy setting names, mapped to the current ones."""
 
 VALUES: dict[str, dict[Any, Any]] = {
     "alarms.action": {"tell": "warn"},
     "rollout.asynchronous": {1: True, 0: False},
     "rollout.vllm.urls": {None: []},
 }
-"""Today's name of a setting: its old values, and what they are today."""
+"""For each setting (by its current name), legacy values mapped to the current ones."""
 
 VARIABLES = {"PREFTUNE_CPU": "PREFTUNE_KERNELS"}
-"""Environment variable: its old name."""
+"""Environment variables, mapped to their legacy names."""
 
 BEFORE: dict[str, dict[str, Any]] = {
     "RunConfig": {"eval_limit": None},
     "DataConfig": {"template": "none"},
     "EndpointConfig": {"lowest": -1e300, "highest": 1e300},
 }
-"""Class of a config: how runs were before a setting existed, where today's default is another."""
+"""By config class: the values that reproduce the behaviour from before a setting existed, where the default differs."""
 
 DEFAULTS: dict[str, dict[str, Any]] = {"VllmConfig": {"parallel": 64, "weights": "folder"}}
-"""Class of a config: earlier defaults of settings that change no result. Runs that recorded them take today's."""
+"""By config class: former defaults of settings that do not affect results. Runs that recorded them get the new ones."""
 
 
 def rename(values: Mapping[str, Any], known: Collection[str]) -> dict[Key, Key]:
-    """Give settings their names and values of today, in place. `known` are today's keys. Returns which keys moved where.
+    """Replace legacy names and values with the current ones, in place, and return which keys moved where.
 
-    A setting that has its new name too keeps both, so that the old one is refused as unknown.
+    `known` holds the current keys. A setting given under both names keeps both, so that the legacy one is rejected as
+    unknown.
     """
     moved: dict[Key, Key] = {}
     for old, new in SETTINGS.items():
-        (*outer, name), (*others, today) = old.split("."), new.split(".")
-        section = _section(values, outer)
-        if section is None or name not in section or new not in known or today in section:
+        *parents, old_name = old.split(".")
+        *new_parents, new_name = new.split(".")
+        section = _section(values, parents)
+        if section is None or old_name not in section or new not in known or new_name in section:
             continue
-        assert outer == others, "a setting that moves to another section needs more than a line in this table"
-        section[today] = section.pop(name)
-        moved[(*outer, name)] = (*outer, today)
-    for key, others_ in VALUES.items():
-        *outer, name = key.split(".")
-        section = _section(values, outer)
-        value = None if section is None else section.get(name, ())
-        if section is not None and isinstance(value, str | int | None) and value in others_:
-            section[name] = others_[value]
+        assert parents == new_parents, "a setting that moves to another section needs more than a line in this table"
+        section[new_name] = section.pop(old_name)
+        moved[(*parents, old_name)] = (*parents, new_name)
+    for key, replacements in VALUES.items():
+        *parents, name = key.split(".")
+        section = _section(values, parents)
+        if section is None or name not in section:
+            continue
+        value = section[name]
+        if isinstance(value, str | int | None) and value in replacements:
+            section[name] = replacements[value]
     return moved
 
 
 def complete(kind: type[BaseModel], recorded: Mapping[str, Any]) -> dict[str, Any]:
-    """The recorded config of a run, with the values of `BEFORE` for settings that did not exist when it began."""
-    found = {name: value for base in kind.__mro__ for name, value in BEFORE.get(base.__name__, {}).items()}
+    """Return a run's recorded config, with `LEGACY_VALUES` for the settings that did not exist when it started."""
+    config: dict[str, Any] = {}
+    for base in kind.__mro__:
+        config |= BEFORE.get(base.__name__, {})
     defaults = DEFAULTS.get(kind.__name__, {})
     for name, value in recorded.items():
         if name in defaults and value == defaults[name]:
             continue
-        section, several = section_of(kind, name), sections_of(kind, name)
+        section = section_of(kind, name)
+        named_sections = sections_of(kind, name)
         if section is not None and isinstance(value, Mapping):
             value = complete(section, value)
-        elif several is not None and isinstance(value, Mapping):
-            value = {part: complete(several, inner) for part, inner in value.items()}
-        found[name] = value
-    return found
+        elif named_sections is not None and isinstance(value, Mapping):
+            value = {part: complete(named_sections, inner) for part, inner in value.items()}
+        config[name] = value
+    return config
 
 
 def variable(name: str) -> str | None:
-    """The value of an environment variable, which may have its old name."""
+    """Return the value of an environment variable, falling back to its legacy name."""
     return os.environ.get(name, os.environ.get(VARIABLES.get(name, name)))
 
 
 def _section(values: Any, key: Collection[str]) -> dict[str, Any] | None:
     for name in key:
-        values = values.get(name) if isinstance(values, dict) else None
+        if not isinstance(values, dict):
+            return None
+        values = values.get(name)
     return values if isinstance(values, dict) else None

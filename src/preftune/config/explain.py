@@ -1,9 +1,9 @@
-"""Validation errors of a config, one line each, in reading order: the place, what was expected, and the right key."""
+"""Turn pydantic validation errors into one-line messages with the location, the expected value and a suggested key."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,7 +25,7 @@ class MissingSetting(UserError):
 
 @dataclass(frozen=True, slots=True)
 class SettingPlace:
-    """Where a key and its value stand, in words and in reading order."""
+    """The locations of a key and of its value, formatted for messages, and their position in reading order."""
 
     key: str
     value: str
@@ -47,44 +47,59 @@ _LAST = (10**9, 0, 0)
 def explain(
     kind: type[BaseModel], error: ValidationError, places: Mapping[Key, SettingPlace], source: str
 ) -> list[UserError]:
-    """All mistakes in reading order; what is missing comes last."""
+    """Return one error per problem, in reading order, with missing settings last."""
     grouped: dict[Key, list[ErrorDetails]] = {}
     for detail in error.errors(include_url=False):
         grouped.setdefault(walk(kind, detail["loc"]), []).append(detail)
-    inner = [
-        key for key in grouped if not any(other[: len(key)] == key for other in grouped if other != key)
-    ]  # a list is not short of a bad item
-    problems = [_describe(kind, key, grouped[key], places, source) for key in inner or grouped]
-    proposed = {p.key for p in problems if p.order != _LAST and p.key}
-    problems = sorted((p for p in problems if p.order != _LAST or p.key not in proposed), key=lambda p: p.order)
+    # Report only the innermost keys: a list with an invalid item is not also too short.
+    innermost = [key for key in grouped if not _has_descendant(key, grouped)]
+    problems = [_describe(kind, key, grouped[key], places, source) for key in innermost or grouped]
+    # A key that is suggested for a misspelled one is not also reported as missing.
+    suggested = {problem.key for problem in problems if problem.order != _LAST and problem.key}
+    problems = [problem for problem in problems if problem.order != _LAST or problem.key not in suggested]
+    problems.sort(key=lambda problem: problem.order)
     return [_error(problem) for problem in problems]
 
 
+def find_place(places: Mapping[Key, SettingPlace], key: Key) -> SettingPlace | None:
+    """Return the location of `key` or, failing that, of its nearest ancestor."""
+    for length in range(len(key), 0, -1):
+        if key[:length] in places:
+            return places[key[:length]]
+    return None
+
+
+def _has_descendant(key: Key, others: Iterable[Key]) -> bool:
+    return any(other[: len(key)] == key for other in others if other != key)
+
+
 def _error(problem: _Problem) -> UserError:
-    missing = problem.order == _LAST and problem.key
-    error = (MissingSetting if missing else UserError)(problem.what, where=problem.where, fix=problem.fix)
-    if isinstance(error, MissingSetting):
-        error.name = problem.key
+    is_missing = problem.order == _LAST and problem.key
+    if not is_missing:
+        return UserError(problem.what, where=problem.where, fix=problem.fix)
+    error = MissingSetting(problem.what, where=problem.where, fix=problem.fix)
+    error.name = problem.key
     return error
 
 
 def _describe(
     kind: type[BaseModel], key: Key, details: Sequence[ErrorDetails], places: Mapping[Key, SettingPlace], source: str
 ) -> _Problem:
-    error, name = details[0], dotted(key)
+    error = details[0]
+    name = dotted(key)
     context = error.get("ctx", {})
     if error["type"] == "config":
         name = str(context["key"])
         key = tuple(name.split("."))
-    place = next(
-        (places[key[:n]] for n in range(len(key), 0, -1) if key[:n] in places), SettingPlace(source, source, _LAST)
-    )
+    place = find_place(places, key) or SettingPlace(source, source, _LAST)
     if error["type"] == "config":
         return _Problem(place.order, place.key, str(context["message"]))
     if error["type"] == "extra_forbidden":
         return _unknown(kind, key, place)
     if error["type"] == "missing" and isinstance(key[-1], str):
-        fix = t("Give it in the config file, or as {name}=VALUE.", name) if place.order == _LAST else "Add it there."
+        fix = "Add it there."
+        if place.order == _LAST:
+            fix = t("Give it in the config file, or as {name}=VALUE.", name)
         if name == "model":
             fix = listed((fix, t("`preftune models` suggests some.")), " ")
         return _Problem(_LAST, place.key, t("`{name}` is missing", name), fix, name)
@@ -93,26 +108,34 @@ def _describe(
 
 
 def _unknown(kind: type[BaseModel], key: Key, place: SettingPlace) -> _Problem:
-    name = dotted(key)
-    everything = [row.key for row in keys(kind)]
-    answer = meant(kind, key)
-    siblings = [k.rpartition(".")[2] for k in everything if k.rpartition(".")[0] == dotted(key[:-1])]
-    if answer and answer.key:
-        fix = t("Did you mean `{key}`?", answer.key) + (t(" {note}", t(answer.note)) if answer.note else "")
-    elif answer:
-        fix = (
-            t("It is not a setting here: {reason}.", t(answer.note)) if answer.note else t("It is not a setting here.")
-        )
-    elif len(siblings) <= 12:
-        names = ", ".join(siblings) or t("none")
-        fix = (
-            t("The keys of `{section}` are {names}.", dotted(key[:-1]), names)
-            if len(key) > 1
-            else t("The keys are {names}.", names)
-        )
+    suggestion = meant(kind, key)
+    if suggestion is None:
+        fix = _describe_valid_keys(kind, dotted(key[:-1]))
+    elif suggestion.key:
+        fix = t("Did you mean `{key}`?", suggestion.key)
+        if suggestion.note:
+            fix += t(" {note}", t(suggestion.note))
+    elif suggestion.note:
+        fix = t("It is not a setting here: {reason}.", t(suggestion.note))
     else:
-        fix = "`preftune config METHOD` prints all keys."
-    return _Problem(place.order, place.key, t("unknown key `{name}`", name), fix, answer.key if answer else "")
+        fix = t("It is not a setting here.")
+    what = t("unknown key `{name}`", dotted(key))
+    return _Problem(place.order, place.key, what, fix, suggestion.key if suggestion else "")
+
+
+def _describe_valid_keys(kind: type[BaseModel], section: str) -> str:
+    """List the keys of a section, or point to `preftune config` if there are many."""
+    siblings = []
+    for row in keys(kind):
+        parent, _, name = row.key.rpartition(".")
+        if parent == section:
+            siblings.append(name)
+    if len(siblings) > 12:
+        return "`preftune config METHOD` prints all keys."
+    names = ", ".join(siblings) or t("none")
+    if section:
+        return t("The keys of `{section}` are {names}.", section, names)
+    return t("The keys are {names}.", names)
 
 
 _EXPECTED = {
@@ -136,27 +159,23 @@ _BOUND = {
 
 
 def _complaint(kind: type[BaseModel], key: Key, details: Sequence[ErrorDetails]) -> tuple[str, str]:
-    """What a wrong value should have been, and what it was."""
-    error, name = details[0], dotted(key)
-    context, given = error.get("ctx", {}), error["input"]
+    """Return what is wrong with a value, and a suggested fix."""
+    error = details[0]
+    name = dotted(key)
+    context = error.get("ctx", {})
+    given = error["input"]
     if error["type"] in _BOUND:
         what, bound = _BOUND[error["type"]]
         return t(what, name, context[bound], given_words(given)), ""
-    choices = [c for d in details if d["type"] == "literal_error" for c in _choices(d)]
-    expected: list[str] = [t(_EXPECTED[d["type"]]) for d in details if d["type"] in _EXPECTED]
+    choices = [choice for detail in details if detail["type"] == "literal_error" for choice in _choices(detail)]
+    expected: list[str] = [t(_EXPECTED[detail["type"]]) for detail in details if detail["type"] in _EXPECTED]
     section = section_of(kind, key[0]) if len(key) == 1 else None
     if error["type"] == "model_type" and section is not None and getattr(section, "shorthand", None):
         expected = [t("text"), t("a list"), *expected]
     if error["type"] == "string_too_short":
         return t("`{name}` must not be empty", name), ""
     if not choices and not expected:
-        message = error["msg"].removeprefix("Value error, ")
-        if error["type"] in ("missing", "too_short", "too_long"):
-            whole = dotted(key[:-1]) if isinstance(key[-1], int) else name
-            return t(
-                "`{key}` has too many values" if error["type"] == "too_long" else "`{key}` has too few values", whole
-            ), ""
-        return t("`{key}`: {what}", name, t(message)), ""
+        return _describe_other_error(key, error), ""
     if choices:
         expected.insert(0, t("one of {choices}", ", ".join(choices)) if len(choices) > 1 else choices[0])
     if optional(kind, key):
@@ -165,7 +184,19 @@ def _complaint(kind: type[BaseModel], key: Key, details: Sequence[ErrorDetails])
     what = t(
         "`{name}` must be {expected}, not {given}", name, listed(dict.fromkeys(expected), " or "), given_words(given)
     )
-    return what, t("Did you mean {near}?", near) if near else ""
+    if near:
+        return what, t("Did you mean {near}?", near)
+    return what, ""
+
+
+def _describe_other_error(key: Key, error: ErrorDetails) -> str:
+    """Describe a list of the wrong length, or pass on pydantic's message."""
+    if error["type"] not in ("missing", "too_short", "too_long"):
+        return t("`{key}`: {what}", dotted(key), t(error["msg"].removeprefix("Value error, ")))
+    list_key = key[:-1] if isinstance(key[-1], int) else key
+    if error["type"] == "too_long":
+        return t("`{key}` has too many values", dotted(list_key))
+    return t("`{key}` has too few values", dotted(list_key))
 
 
 def _choices(detail: ErrorDetails) -> list[str]:
@@ -173,14 +204,18 @@ def _choices(detail: ErrorDetails) -> list[str]:
 
 
 def given_words(value: Any) -> str:
+    """Describe a value briefly, for an error message."""
     if isinstance(value, Mapping):
         return t("a mapping")
     if isinstance(value, list | tuple):
         return t("a list")
     if isinstance(value, str):
         return t("the text '{text}'", value if len(value) <= 40 else value[:37] + "...")
-    return t("nothing (null)") if value is None else json.dumps(value)
+    if value is None:
+        return t("nothing (null)")
+    return json.dumps(value)
 
 
 def dotted(key: Key) -> str:
+    """Join the parts of a key with dots."""
     return ".".join(str(part) for part in key)

@@ -1,7 +1,8 @@
-"""Strict config files: YAML and `key=value` overrides become a frozen pydantic model, or one line that names the place and the right key.
+"""Strict config loading: merge a YAML file and `key=value` overrides into a frozen pydantic model.
 
-A file holds JSON's types only (mappings, lists, text, numbers, true/false, null): no tags, no dates, no code. Types are strict: the text
-"16" is not a number and 1.0 is not a whole number. An override changes only the keys it names.
+Each error is one line that gives the location and suggests the right key. A file may contain only JSON types (mappings,
+lists, strings, numbers, true/false, null): no tags, dates or code. Values are not coerced: the string "16" is not a
+number, and 1.0 is not an integer. An override changes only the keys that it names.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
 from preftune.config import earlier
-from preftune.config.explain import Key, SettingPlace, dotted, explain, given_words
+from preftune.config.explain import Key, SettingPlace, dotted, explain, find_place, given_words
 from preftune.config.foreign import NAMES
 from preftune.config.missing import missing_files, no_folder
 from preftune.config.schema import as_yaml, closest, counterpart, keys_of, section_of
@@ -29,7 +30,7 @@ from preftune.language import t
 from preftune.text import read_text
 
 FOREIGN = 3
-"""A file with so many settings of other tools is one of theirs."""
+"""A file with at least this many settings of other tools is treated as another tool's config."""
 Model = TypeVar("Model", bound=BaseModel)
 
 
@@ -42,7 +43,7 @@ class Section(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, validate_default=True, defer_build=True)
     shorthand: ClassVar[str | None] = None
     unused: ClassVar[frozenset[str]] = frozenset()
-    """Keys of a base class that have no effect in this one: they are not shown, and a config that sets one is refused."""
+    """Inherited keys that have no effect in this class. They are hidden, and a config that sets one is rejected."""
 
     @model_validator(mode="after")
     def _refuse_unused(self) -> Self:
@@ -51,49 +52,52 @@ class Section(BaseModel):
         return self
 
     def changed(self, name: str) -> bool:
-        """Whether the section has a key of this name whose value is not the default."""
+        """Return whether the section has the key `name` with a value other than its default."""
         fields = type(self).model_fields
         return name in fields and getattr(self, name) != fields[name].default
 
 
 def with_defaults(kind: type[Model], defaults: Mapping[str, Any], **fields: Any) -> type[Model]:
-    """A subclass of the config class `kind` with other defaults, and with `fields` (see pydantic.create_model) in place of its own.
+    """Return a subclass of the config class `kind` with new defaults and with `fields` (see `pydantic.create_model`).
 
-    The defaults of a section are a mapping. They belong to the section's class: a config that sets one key of the section keeps the others.
-    Raises TypeError for a default of an unknown key.
+    A section's defaults are given as a mapping. They are stored in a subclass of the section, so a config that sets one
+    of its keys keeps the other defaults. Raises TypeError for a default of an unknown key.
     """
     unknown = sorted(set(defaults) - set(kind.model_fields))
     if unknown:
         raise TypeError(f"defaults for no key of {kind.__name__}: {', '.join(unknown)}")
     for name, value in defaults.items():
-        general, section = kind.model_fields[name], section_of(kind, name)
+        field = kind.model_fields[name]
+        section = section_of(kind, name)
         if section is None:
-            fields[name] = (general.rebuild_annotation(), Field(value, description=general.description))
+            fields[name] = (field.rebuild_annotation(), Field(value, description=field.description))
         else:
-            own = with_defaults(section, value)
-            fields[name] = (own, Field(own(), description=general.description))
+            subclass = with_defaults(section, value)
+            fields[name] = (subclass, Field(subclass(), description=field.description))
     return create_model(kind.__name__, __base__=kind, __module__=kind.__module__, __doc__=kind.__doc__, **fields)
 
 
 def refuse(wrong: object, key: str, message: str) -> None:
-    """For validators: refuse the config if something is `wrong`. The `message` points at the dotted `key`."""
+    """In a validator, reject the config if `wrong` is truthy. `message` is reported at the dotted `key`."""
     if wrong:
         raise PydanticCustomError("config", "{message}", {"message": message, "key": key})
 
 
 class _Source:
-    """One source of settings (a file, or one override) as plain data, and the place of every key in it."""
+    """One source of settings (a file or an override) as plain data, with the location of each key."""
 
     def __init__(self, text: str, name: str, number: int, locate: Callable[[int, int], str]) -> None:
-        self.name, self.number, self.locate = name, number, locate
+        self.name = name
+        self.number = number
+        self.locate = locate
         self.places: dict[Key, SettingPlace] = {}
         yaml = YAML(typ="safe", pure=True)
         self._construct = yaml.constructor.construct_object
         try:
             node = yaml.compose(text)
-            self.value: Any = None if node is None else self._plain(node, (), ())
+            self.value: Any = None if node is None else self._parse_node(node, (), ())
         except MarkedYAMLError as error:
-            where = self._at(error.problem_mark) if error.problem_mark else name
+            where = self._format_mark(error.problem_mark) if error.problem_mark else name
             what = t("not valid YAML: {problem}", error.problem or error.context)
             raise UserError(what, where=where, fix=_yaml_hint(error.problem)) from None
         except YAMLError as error:
@@ -101,137 +105,139 @@ class _Source:
         except RecursionError:
             raise UserError("not a config: nested too deeply", where=name) from None
 
-    def _at(self, mark: Any) -> str:
+    def _format_mark(self, mark: Any) -> str:
         return self.locate(mark.line + 1, mark.column + 1)
 
-    def _plain(self, node: Node, key: Key, inside: tuple[Node, ...]) -> Any:
-        if any(node is outer for outer in inside):
-            raise UserError("an alias refers to the part that holds it", where=self._at(node.start_mark))
+    def _parse_node(self, node: Node, key: Key, ancestors: tuple[Node, ...]) -> Any:
+        if any(node is ancestor for ancestor in ancestors):
+            raise UserError("an alias refers to the part that holds it", where=self._format_mark(node.start_mark))
         if isinstance(node, MappingNode) and _tag(node) == "map":
-            return self._mapping(node, key, (*inside, node))
+            return self._parse_mapping(node, key, (*ancestors, node))
         if isinstance(node, SequenceNode) and _tag(node) == "seq":
-            return [self._item(item, (*key, i), (*inside, node)) for i, item in enumerate(node.value)]
-        return self._scalar(node)
+            return [self._parse_item(item, (*key, i), (*ancestors, node)) for i, item in enumerate(node.value)]
+        return self._parse_scalar(node)
 
-    def _mapping(self, node: MappingNode, key: Key, inside: tuple[Node, ...]) -> dict[str, Any]:
+    def _parse_mapping(self, node: MappingNode, key: Key, ancestors: tuple[Node, ...]) -> dict[str, Any]:
         result: dict[str, Any] = {}
         for name, value in node.value:
             if not isinstance(name, ScalarNode):
-                raise UserError("a key must be a word", where=self._at(name.start_mark))
-            here = (*key, name.value)
+                raise UserError("a key must be a word", where=self._format_mark(name.start_mark))
+            child_key = (*key, name.value)
             if name.value in result:
-                what = t("`{name}` is given twice, first at {place}", dotted(here), self.places[here].key)
-                raise UserError(what, where=self._at(name.start_mark))
-            empty = isinstance(value, ScalarNode) and not value.value and value.style is None
-            self._remember(here, name, name if empty else value)
-            result[name.value] = self._plain(value, here, inside)
+                what = t("`{name}` is given twice, first at {place}", dotted(child_key), self.places[child_key].key)
+                raise UserError(what, where=self._format_mark(name.start_mark))
+            is_empty = isinstance(value, ScalarNode) and not value.value and value.style is None
+            self._record_place(child_key, name, name if is_empty else value)
+            result[name.value] = self._parse_node(value, child_key, ancestors)
         return result
 
-    def _item(self, node: Node, key: Key, inside: tuple[Node, ...]) -> Any:
-        self._remember(key, node, node)
-        return self._plain(node, key, inside)
+    def _parse_item(self, node: Node, key: Key, ancestors: tuple[Node, ...]) -> Any:
+        self._record_place(key, node, node)
+        return self._parse_node(node, key, ancestors)
 
-    def _remember(self, key: Key, name: Node, value: Node) -> None:
+    def _record_place(self, key: Key, name: Node, value: Node) -> None:
         order = (self.number, name.start_mark.line, name.start_mark.column)
-        self.places[key] = SettingPlace(self._at(name.start_mark), self._at(value.start_mark), order)
+        self.places[key] = SettingPlace(self._format_mark(name.start_mark), self._format_mark(value.start_mark), order)
 
-    def _scalar(self, node: Node) -> Any:
+    def _parse_scalar(self, node: Node) -> Any:
         kind = _tag(node)
-        if not isinstance(node, ScalarNode) or kind not in (
-            "str",
-            "timestamp",
-            "value",
-            "null",
-            "bool",
-            "int",
-            "float",
-        ):
+        is_string = kind in ("str", "timestamp", "value")
+        if not isinstance(node, ScalarNode) or not (is_string or kind in ("null", "bool", "int", "float")):
             what = t("the tag {tag} is not allowed in a config", node.tag)
-            raise UserError(what, where=self._at(node.start_mark), fix="Write the plain value.")
-        if kind in ("str", "timestamp", "value"):
+            raise UserError(what, where=self._format_mark(node.start_mark), fix="Write the plain value.")
+        if is_string:
             return node.value
         try:
             return self._construct(node)
         except (ValueError, KeyError):
-            raise UserError(
-                t("{value!r} cannot be read as {kind}", node.value[:40], kind), where=self._at(node.start_mark)
-            ) from None
+            what = t("{value!r} cannot be read as {kind}", node.value[:40], kind)
+            raise UserError(what, where=self._format_mark(node.start_mark)) from None
 
-    def under(self, key: Key, place: SettingPlace) -> None:
-        """Move everything under `key`: what `a.b=value` means."""
+    def nest_under(self, key: Key, place: SettingPlace) -> None:
+        """Nest the value under `key`, as the override `a.b=value` does."""
         for name in reversed(key):
             self.value = {name: self.value}
         self.places = {(*key, *inner): place for inner in self.places}
         self.places |= {key[: i + 1]: place for i in range(len(key))}
 
     def resolve(self, kind: type[BaseModel]) -> dict[str, str]:
-        """Write all settings as today's config has them: those of earlier releases, short forms, and other tools' that mean the same.
+        """Normalize legacy settings, shorthands and other tools' equivalent settings to the current schema.
 
-        Returns what the latter are called here.
+        Returns the other tools' keys, mapped to ours.
         """
         for old, new in earlier.rename(self.value, keys_of(kind)).items():
             self.places |= {
                 (*new, *key[len(old) :]): place for key, place in self.places.items() if key[: len(old)] == old
             }
-        self.expand(kind)
+        self.expand_shorthands(kind)
         renamed: dict[str, str] = {}
         for section, key in list(_unknown(kind, self.value)):
-            answer, name = counterpart(kind, key), str(key[-1])
-            if answer and (ours := answer.ours(section[name])):
-                renamed[dotted(key)] = answer.key
+            equivalent = counterpart(kind, key)
+            if not equivalent:
+                continue
+            name = str(key[-1])
+            settings = equivalent.ours(section[name])
+            if settings:
+                renamed[dotted(key)] = equivalent.key
                 del section[name]
-                self._add(
-                    kind,
-                    ours,
-                    next((self.places[key[:n]] for n in range(len(key), 0, -1) if key[:n] in self.places), None),
-                )
+                self._add_translated(kind, settings, find_place(self.places, key))
         return renamed
 
-    def _add(self, kind: type[BaseModel], settings: Mapping[str, Any], place: SettingPlace | None) -> None:
-        """Add settings that stand at `place` under another name. One that is there already is refused, unless it is only implied."""
+    def _add_translated(self, kind: type[BaseModel], settings: Mapping[str, Any], place: SettingPlace | None) -> None:
+        """Add the settings that a foreign setting at `place` translates to.
+
+        It is an error if the first one is already set. The others are only implied, so existing values win.
+        """
         for number, (name, value) in enumerate(settings.items()):
             added = _Data(value)
-            added.under(tuple(name.split(".")), place or SettingPlace("", "", (0, 0, 0)))
-            added.expand(kind)
-            if twice := next(
-                (key for key in added.places if key in self.places and not isinstance(_at(self.value, key), dict)), None
-            ):
+            added.nest_under(tuple(name.split(".")), place or SettingPlace("", "", (0, 0, 0)))
+            added.expand_shorthands(kind)
+            duplicate = next((key for key in added.places if self._has_value(key)), None)
+            if duplicate:
                 if number:
                     continue
-                what = t("`{name}` is given twice, first at {place}", dotted(twice), self.places[twice].key)
+                what = t("`{name}` is given twice, first at {place}", dotted(duplicate), self.places[duplicate].key)
                 raise UserError(what, where=place.key if place else "")
             _merge(self.value, added.value, self.places, ())
             self.places |= added.places
 
-    def expand(self, kind: type[BaseModel], key: Key = ()) -> None:
-        """Write every section that is given in its short form out in full."""
-        holder = self.value
+    def _has_value(self, key: Key) -> bool:
+        return key in self.places and not isinstance(_at(self.value, key), dict)
+
+    def expand_shorthands(self, kind: type[BaseModel], key: Key = ()) -> None:
+        """Expand every section that is given in its short form."""
+        parent = self.value
         for name in key:
-            holder = holder[name]
-        for name, value in list(holder.items()) if isinstance(holder, dict) else []:
-            section, here = section_of(kind, name), (*key, name)
-            short = getattr(section, "shorthand", None)
-            if (
-                section is not None and short is None and isinstance(value, bool)
-            ):  # `lora=true`: a section with its defaults, and false for none
-                holder[name] = {} if value else None
-            elif section is not None and short and isinstance(value, str | list):
-                holder[name] = {short: value}
-                moved = {old: place for old, place in self.places.items() if old[: len(here)] == here}
-                self.places |= {(*here, short, *old[len(here) :]): place for old, place in moved.items()}
-            elif section is not None:
-                self.expand(section, here)
+            parent = parent[name]
+        if not isinstance(parent, dict):
+            return
+        for name, value in list(parent.items()):
+            section = section_of(kind, name)
+            if section is None:
+                continue
+            section_key = (*key, name)
+            shorthand = getattr(section, "shorthand", None)
+            if shorthand is None and isinstance(value, bool):
+                parent[name] = {} if value else None  # `lora=true` is the section with its defaults
+            elif shorthand and isinstance(value, str | list):
+                parent[name] = {shorthand: value}
+                depth = len(section_key)
+                moved = {old: place for old, place in self.places.items() if old[:depth] == section_key}
+                self.places |= {(*section_key, shorthand, *old[depth:]): place for old, place in moved.items()}
+            else:
+                self.expand_shorthands(section, section_key)
 
 
 class _Data(_Source):
-    """A setting that is plain data already. What is wrong in it is at the place of the whole."""
+    """A setting that is already plain data. Errors inside it are reported at the location of the whole setting."""
 
     def __init__(self, value: Any) -> None:
-        self.value, self.places = deepcopy(value), {}
+        self.value = deepcopy(value)
+        self.places = {}
 
 
 Overrides = Sequence[str] | Mapping[str, Any]
-"""Settings of the command line, `key=value` or `--key=value`, or of Python."""
+"""Command-line settings (`key=value` or `--key=value`), or a mapping from the Python API."""
 
 
 def load(
@@ -242,17 +248,19 @@ def load(
     base: Mapping[str, Any] | None = None,
     files: bool = False,
 ) -> Model:
-    """The config `kind` from `base`, over it the YAML file `path`, over it the overrides.
+    """Load a config of class `kind` from `base`, the YAML file `path` and `overrides`, in increasing precedence.
 
-    With `files`, those that the config names must exist. Raises UserError with all mistakes, each with `file:line:column` or the override,
-    what was expected, and the right key.
+    With `files`, the files that the config names must exist. Raises UserError with all problems, each with its
+    `file:line:column` or override, the expected value, and a suggested key.
     """
     values: dict[str, Any] = {}
     places: dict[Key, SettingPlace] = {}
     for source in _sources(kind, path, overrides, base or {}):
         _merge(values, source.value, places, ())
         places |= source.places
-    mistakes = [*missing_files(values, places), *no_folder(values.get("output"), places)] if files else []
+    mistakes = []
+    if files:
+        mistakes = [*missing_files(values, places), *no_folder(values.get("output"), places)]
     try:
         config = kind.model_validate_json(json.dumps(values), strict=True)
     except ValidationError as error:
@@ -263,26 +271,31 @@ def load(
 
 
 def peek(path: Path, key: str) -> Any:
-    """The value of one top-level key of a YAML file, or None: for a caller that needs it to know which config to load."""
+    """Return one top-level value of a YAML file, or None. Callers use it to choose the config class to load."""
     return _file(path).value.get(key)
 
 
 def to_yaml(model: BaseModel) -> str:
-    """The resolved config as YAML that `load` reads back to an equal model."""
+    """Serialize a config as YAML that `load_config` reads back to an equal model."""
     return "".join(f"{line}\n" for line in _lines(_used(model, model.model_dump(mode="json")), ""))
 
 
 def _used(model: BaseModel, values: dict[str, Any]) -> dict[str, Any]:
-    """The values without those of unused keys."""
+    """Return `values` without the keys that the config class marks as unused."""
     unused = getattr(type(model), "unused", ())
-    inner = lambda name, value: (
-        _used(section, value) if isinstance(section := getattr(model, name, None), BaseModel) else value
-    )
-    return {name: inner(name, value) for name, value in values.items() if name not in unused}
+    result = {}
+    for name, value in values.items():
+        if name in unused:
+            continue
+        section = getattr(model, name, None)
+        if isinstance(section, BaseModel):
+            value = _used(section, value)
+        result[name] = value
+    return result
 
 
 def json_schema(kind: type[BaseModel]) -> dict[str, Any]:
-    """JSON Schema of a config, for editors."""
+    """Return the JSON Schema of a config class, for editors."""
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **kind.model_json_schema()}
 
 
@@ -303,10 +316,8 @@ def _sources(
     yield source
     if path is not None:
         source = _file(path)
-        if (
-            "use" not in source.value
-            and len([key for key in source.value if key in NAMES and key not in kind.model_fields]) >= FOREIGN
-        ):
+        foreign_keys = [key for key in source.value if key in NAMES and key not in kind.model_fields]
+        if "use" not in source.value and len(foreign_keys) >= FOREIGN:
             what = "this is a config of another tool"
             raise UserError(
                 what,
@@ -320,17 +331,19 @@ def _sources(
         name, equals, text = word.partition("=")
         where = t("override '{word}'", word)
         if name.startswith("--"):
-            name, equals, text = name.removeprefix("--").replace("-", "_"), "=", text if equals else "true"
+            name = name.removeprefix("--").replace("-", "_")
+            if not equals:  # a bare flag
+                equals = "="
+                text = "true"
         if not equals or not name or not all(name.split(".")):
             raise UserError(
                 "not a setting", where=where, fix="Write key=value, for instance lr=1e-5 or data.limit=100."
             )
-        source = (
-            _Data(overrides[name])
-            if isinstance(overrides, Mapping)
-            else _Source(text, where, 2 + number, partial(_always, where))
-        )
-        source.under(tuple(name.split(".")), SettingPlace(where, where, (2 + number, 0, 0)))
+        if isinstance(overrides, Mapping):
+            source = _Data(overrides[name])
+        else:
+            source = _Source(text, where, 2 + number, partial(_always, where))
+        source.nest_under(tuple(name.split(".")), SettingPlace(where, where, (2 + number, 0, 0)))
         setting = (earlier.SETTINGS | source.resolve(kind)).get(name, name)
         if setting in given:
             raise UserError(t("`{name}` is given twice, first as '{given}'", setting, given[setting]), where=where)
@@ -339,7 +352,7 @@ def _sources(
 
 
 def _words(settings: Mapping[str, Any]) -> Iterator[str]:
-    """Settings of Python as on the command line, for messages that point at them."""
+    """Format settings from the Python API as `key=value`, so that error messages can quote them."""
     for name, value in settings.items():
         try:
             yield f"{name}={json.dumps(value)}"
@@ -349,8 +362,10 @@ def _words(settings: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _unknown(kind: type[BaseModel], values: Any, outer: Key = ()) -> Iterator[tuple[dict[str, Any], Key]]:
-    """Settings that the config does not have: their section's values, and their keys."""
-    for name, value in values.items() if isinstance(values, dict) else ():
+    """Yield each setting that the config class lacks, as the dict that contains it and its full key."""
+    if not isinstance(values, dict):
+        return
+    for name, value in values.items():
         section = section_of(kind, name)
         if name not in kind.model_fields:
             yield values, (*outer, name)
@@ -360,12 +375,14 @@ def _unknown(kind: type[BaseModel], values: Any, outer: Key = ()) -> Iterator[tu
 
 def _file(path: Path) -> _Source:
     if not path.exists():
-        beside = {other.stem: other for other in path.parent.glob("*.y*ml")}
-        near = closest(path.stem, beside)
-        written = "`preftune recipes` writes the recipes." if path.parent == Path("recipes") and not beside else ""
-        raise UserError(
-            "there is no such file", where=str(path), fix=t("Did you mean {near}?", beside[near]) if near else written
-        )
+        siblings = {other.stem: other for other in path.parent.glob("*.y*ml")}
+        near = closest(path.stem, siblings)
+        fix = ""
+        if near:
+            fix = t("Did you mean {near}?", siblings[near])
+        elif path.parent == Path("recipes") and not siblings:
+            fix = "`preftune recipes` writes the recipes."
+        raise UserError("there is no such file", where=str(path), fix=fix)
     source = _Source(read_text(path), str(path), 1, lambda line, column: f"{path}:{line}:{column}")
     if source.value is None:
         source.value = {}
@@ -378,19 +395,22 @@ def _file(path: Path) -> _Source:
 
 
 def _merge(old: dict[str, Any], new: Mapping[str, Any], places: dict[Key, SettingPlace], key: Key) -> None:
+    """Merge `new` into `old` recursively, and forget the locations of the values that are replaced."""
     for name, value in new.items():
-        here = (*key, name)
+        child_key = (*key, name)
         if isinstance(value, dict) and isinstance(old.get(name), dict):
-            _merge(old[name], value, places, here)
+            _merge(old[name], value, places, child_key)
             continue
         old[name] = value
-        for stale in [k for k in places if k[: len(here)] == here]:
+        for stale in [other for other in places if other[: len(child_key)] == child_key]:
             del places[stale]
 
 
 def _at(values: Any, key: Key) -> Any:
     for name in key:
-        values = values.get(name) if isinstance(values, dict) else None
+        if not isinstance(values, dict):
+            return None
+        values = values.get(name)
     return values
 
 
@@ -402,12 +422,12 @@ def _tag(node: Node) -> str:
     return str(node.tag).removeprefix("tag:yaml.org,2002:")
 
 
-def _yaml_hint(trouble: str | None) -> str:
-    trouble = trouble or ""
-    if "\\t" in trouble:
+def _yaml_hint(problem: str | None) -> str:
+    problem = problem or ""
+    if "\\t" in problem:
         return "Indent with spaces, not tabs."
-    if "another document" in trouble:
+    if "another document" in problem:
         return "A config is one document: remove the `---`."
-    if "cannot start any token" in trouble or "mapping values are not allowed" in trouble:
+    if "cannot start any token" in problem or "mapping values are not allowed" in problem:
         return "Put text that holds such characters in quotes."
     return ""

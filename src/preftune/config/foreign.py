@@ -1,7 +1,8 @@
-"""What another tool's setting means: the one table of names, `foreign.toml`, for the command line, config files, Python and `convert`.
+"""Translate the setting names of other tools, such as TRL, axolotl and LLaMA-Factory, using `foreign.toml`.
 
-A name that takes the same values as ours works as ours does: `learning_rate=1e-5`. Of others some values have a counterpart; any other is
-answered with our key and the difference. What has no counterpart is answered with the reason.
+The command line, config files, the Python API and `convert` all use this table. A name that takes the same values as
+ours is an alias: `learning_rate=1e-5`. For other names only some values are translated, and the rest get an error with
+our key and the difference. A name without an equivalent gets an error with the reason.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from typing import Any
 
 _READ = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 METRICS: dict[str, str] = _READ["metrics"]
-"""Our metrics, and what TRL calls them."""
+"""Our metric names, mapped to TRL's."""
 METRICS_OF_PREFERENCES: dict[str, str] = _READ["metrics_of_preferences"]
-"""TRL's names for a policy that learns from preferences; its reward trainer writes them as we do."""
+"""TRL's metric names for preference optimization of a policy. Its reward trainer uses the same names as we do."""
 COMMANDS = {
     "preprocess": "Nothing has to be prepared: `preftune data show FILE` shows what Preftune makes of your data",
     "inference": "Did you mean `preftune chat MODEL`?",
@@ -28,44 +29,50 @@ COMMANDS = {
     "webui": "Did you mean `preftune app`?",
     "eval": "Did you mean `preftune evaluate`?",
 }
-"""Commands of TRL, axolotl and LLaMA-Factory, and the answer to who types them."""
+"""Commands of TRL, axolotl and LLaMA-Factory, each with the hint that is shown when a user types it."""
 
 
 @dataclass(frozen=True, slots=True)
 class ForeignSetting:
-    """What a setting of another tool is here: our key (empty if there is none), and what to know about it."""
+    """The equivalent of another tool's setting: our key (empty if there is none) and a note on the difference."""
 
     key: str
     note: str = ""
     same: bool = False
     """Whether both take the same values."""
     values: Mapping[str, Any] = field(default_factory=dict)
-    """Their values, as text, that are called otherwise here."""
+    """Their values (as lowercase strings) that differ here, mapped to ours."""
 
     def ours(self, value: Any) -> dict[str, Any]:
-        """Our settings that say the same as theirs with this value. Empty if there are none, or if it is not sure."""
-        known = self.values.get(str(value).lower())
-        if isinstance(known, dict):
-            return known
-        return {self.key: value if known is None else known} if self.same or known is not None else {}
+        """Return our settings that are equivalent to theirs with `value`. Empty if there are none or it is unclear."""
+        translated = self.values.get(str(value).lower())
+        if isinstance(translated, dict):
+            return translated
+        if translated is not None:
+            return {self.key: translated}
+        if self.same:
+            return {self.key: value}
+        return {}
 
 
 def _best_metrics() -> Mapping[str, dict[str, Any]]:
-    """transformers takes a higher value for better, unless the metric is a loss."""
-    known = {
-        **{ours: ours for ours in METRICS_OF_PREFERENCES},
-        **{theirs: ours for ours, theirs in (METRICS | METRICS_OF_PREFERENCES).items()},
-    }
-    best = lambda ours, theirs: {"best_metric": ours, "best_mode": "min" if theirs.endswith("loss") else "max"}
-    return {f"{prefix}{theirs}": best(ours, theirs) for theirs, ours in known.items() for prefix in ("", "eval_")}
+    """Translate the values of `metric_for_best_model`. In transformers, higher is better unless it is a loss."""
+    our_names = {ours: ours for ours in METRICS_OF_PREFERENCES}
+    our_names |= {theirs: ours for ours, theirs in (METRICS | METRICS_OF_PREFERENCES).items()}
+    settings = {}
+    for theirs, ours in our_names.items():
+        mode = "min" if theirs.endswith("loss") else "max"
+        for prefix in ("", "eval_"):
+            settings[f"{prefix}{theirs}"] = {"best_metric": ours, "best_mode": mode}
+    return settings
 
 
 def _table() -> Mapping[str, list[ForeignSetting]]:
-    truth = {"true": True, "false": False}
+    booleans = {"true": True, "false": False}
     values: dict[tuple[str, str], Mapping[str, Any]] = {("best_metric", "metric_for_best_model"): _best_metrics()}
     for key, groups in _READ["values"].items():
-        for names, known in groups.items():
-            theirs = {word: truth.get(ours, ours) for ours, words in known.items() for word in words.split()}
+        for names, synonyms in groups.items():
+            theirs = {word: booleans.get(ours, ours) for ours, words in synonyms.items() for word in words.split()}
             values |= {(key, name): theirs for name in names.split()}
     entries = [(key, "", True, names) for key, names in _READ["same"].items()]
     entries += [(key, note, False, names) for key, notes in _READ["alike"].items() for note, names in notes.items()]
@@ -79,25 +86,30 @@ def _table() -> Mapping[str, list[ForeignSetting]]:
 
 _TABLE = _table()
 NAMES = frozenset(_TABLE)
-"""All names of the table."""
+"""All setting names in the table."""
 
 
 def answers_to(name: str) -> Sequence[ForeignSetting]:
-    """All that a setting of this name can mean here."""
+    """Return all possible equivalents of a foreign setting."""
     return _TABLE.get(name, ())
 
 
 def translate(name: str, keys: Collection[str]) -> ForeignSetting | None:
-    """The answer to the dotted setting `name` where the config has `keys`. None if no tool in the table has the name."""
+    """Return the equivalent of the dotted setting `name` in a config with `keys`, or None if no known tool has it."""
     *sections, leaf = name.replace("-", "_").split(".")
-    answers = [*answers_to(".".join([*sections[-1:], leaf])), *answers_to(leaf)]
-    for answer in answers:
-        if key := _first(answer.key, keys, ".".join(sections)):
-            return replace(answer, key=key)
-    return next((answer for answer in answers if not answer.key), ForeignSetting("") if answers else None)
+    candidates = [*answers_to(".".join([*sections[-1:], leaf])), *answers_to(leaf)]
+    if not candidates:
+        return None
+    for candidate in candidates:
+        key = _first(candidate.key, keys, ".".join(sections))
+        if key:
+            return replace(candidate, key=key)
+    return next((candidate for candidate in candidates if not candidate.key), ForeignSetting(""))
 
 
 def _first(wanted: str, keys: Iterable[str], section: str) -> str:
-    """The key itself, or one that ends with it; first one in `section`. Empty if there is none."""
-    fitting = [key for key in keys if wanted and (key == wanted or ("." in wanted and key.endswith(f".{wanted}")))]
-    return min(fitting, key=lambda key: (key.rpartition(".")[0] != section, key.count(".")), default="")
+    """Return the key that equals or ends with `wanted`, preferring one in `section`. Empty if there is none."""
+    if not wanted:
+        return ""
+    matches = [key for key in keys if key == wanted or ("." in wanted and key.endswith(f".{wanted}"))]
+    return min(matches, key=lambda key: (key.rpartition(".")[0] != section, key.count(".")), default="")

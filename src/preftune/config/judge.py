@@ -1,4 +1,4 @@
-"""The config of a judge: one word (a model or a rule), or a section."""
+"""Judge configs: a reward model, a rule, an LLM-as-a-judge endpoint, principles, or a weighted combination."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _file_name(name: str) -> str:
 
 
 JudgeName = Annotated[str, AfterValidator(_file_name)]
-"""Name of one of several judges; it becomes part of file names in the run directory."""
+"""The name of one of several judges. It becomes part of file names in the run directory."""
 
 INSTRUCTION = (
     "Judge how well the response answers the last message of the conversation.\n\n"
@@ -39,7 +39,8 @@ class EndpointConfig(Section):
     url: Text = Field(description="Address of the API, including its version: http://127.0.0.1:8000/v1.")
     model: Text = Field(description="Name of the model on the server.")
     instruction: Text = Field(
-        INSTRUCTION, description="The question. {prompt}, {response} and {answer} become the record's texts."
+        INSTRUCTION,
+        description="The LLM-as-a-judge prompt. {prompt}, {response} and {answer} are replaced by the record's texts.",
     )
     lowest: float = Field(1.0, description="Lowest score that the instruction asks for.")
     highest: float = Field(
@@ -56,23 +57,25 @@ class EndpointConfig(Section):
     temperature: float = Field(0.0, ge=0, description="Temperature of the judge.")
     max_tokens: Annotated[int, Field(ge=1)] | None = Field(
         512,
-        description="Longest reply in tokens, with the thoughts of a reasoning model; null = the model's own limit.",
+        description=(
+            "Maximum reply length in tokens, including the reasoning of a reasoning model; null = the model's limit."
+        ),
     )
     timeout: float = Field(
         60.0,
         gt=0,
-        description="Seconds for one request, from the connection to the last byte; doubled when a request takes longer.",
+        description=(
+            "Seconds for one request, from the connection to the last byte; doubled when a request takes longer."
+        ),
     )
-    attempts: int = Field(
-        4, ge=1, description="Requests for one reply while the server fails; the wait between them doubles."
-    )
+    attempts: int = Field(4, ge=1, description="Attempts per reply when the server fails, with exponential backoff.")
     patience: float = Field(
         3600.0, ge=0, description="Seconds to wait while the server is overloaded or limits the rate."
     )
-    parallel: int = Field(8, ge=1, le=256, description="Requests at the same time.")
+    parallel: int = Field(8, ge=1, le=256, description="Number of concurrent requests.")
 
     @model_validator(mode="after")
-    def _usable(self) -> EndpointConfig:
+    def _check_endpoint(self) -> EndpointConfig:
         why = "`instruction` must contain {response}, or every response gets the same question"
         refuse("{response}" not in self.instruction, "endpoint.instruction", why)
         refuse(
@@ -96,18 +99,27 @@ class PartConfig(Section):
     shorthand: ClassVar[str | None] = "use"
     use: Text | None = Field(
         None,
-        description="A reward model (folder or Hub id of a sequence classifier), a reward server (http://HOST:PORT/get_reward), or a rule: "
-        "the name of a built-in rule, module:function, or file.py:function.",
+        description=(
+            "A reward model (folder or Hub id of a sequence classifier), a reward server "
+            "(http://HOST:PORT/get_reward), or a rule: the name of a built-in rule, module:function, or "
+            "file.py:function."
+        ),
     )
     label: Text | None = Field(
         None,
-        description="For a classifier with several labels, such as a sentiment model: the one that is wanted. The score is its log-odds; "
-        "MODEL#LABEL is short for both.",
+        description=(
+            "For a classifier with several labels, such as a sentiment model: the one that is wanted. The score is "
+            "its log-odds; MODEL#LABEL is short for both."
+        ),
     )
     options: dict[str, Any] = Field({}, description="Keyword arguments of the rule.")
     endpoint: EndpointConfig | None = Field(None, description="A chat model behind an OpenAI-compatible API.")
     principles: Text | None = Field(
-        None, description="A file of principles; a model is asked how surely a response keeps each of them."
+        None,
+        description=(
+            "A file of principles (Constitutional AI); a model is asked how likely it is that a response follows "
+            "each one."
+        ),
     )
     principles_model: Text | None = Field(
         None, description="The model that is asked: a folder, a Hub id, or https://HOST/v1#MODEL."
@@ -115,7 +127,7 @@ class PartConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _short_form(cls, value: Any) -> Any:
+    def _expand_shorthand(cls, value: Any) -> Any:
         section = {"use": value} if isinstance(value, str) else value
         use = section.get("use") if isinstance(section, dict) else None
         if not isinstance(use, str) or "#" not in use:
@@ -126,10 +138,13 @@ class PartConfig(Section):
         url, _, model = use.partition("#")  # https://HOST/v1#MODEL,VARIABLE, as commands take a chat model
         model, _, variable = model.partition(",")
         rest = {key: inner for key, inner in section.items() if key != "use"}
-        return {**rest, "endpoint": {"url": url, "model": model, **({"key_from": variable} if variable else {})}}
+        endpoint = {"url": url, "model": model}
+        if variable:
+            endpoint["key_from"] = variable
+        return {**rest, "endpoint": endpoint}
 
     @model_validator(mode="after")
-    def _one_kind(self) -> PartConfig:
+    def _check_single_kind(self) -> PartConfig:
         given = [name for name in ("use", "endpoint", "principles", "parts") if getattr(self, name, None)]
         why = "a judge needs exactly one of `use`, `endpoint`, `principles` and `parts`, not {given}"
         why = t(why, " and ".join(given) or t("none of them"))
@@ -141,14 +156,21 @@ class PartConfig(Section):
         return self
 
 
+def _default_judge_name(judge: Any) -> str:
+    use = judge.get("use", "part") if isinstance(judge, dict) else judge
+    if not isinstance(use, str):
+        return "part"
+    return re.split("[:/]", use)[-1]
+
+
 def by_name(judges: Sequence[Any]) -> dict[str, Any]:
-    """Judges by the names of their functions or files; a number keeps equal names apart."""
-    used = [judge.get("use", "part") if isinstance(judge, dict) else judge for judge in judges]
-    names = [re.split("[:/]", use)[-1] if isinstance(use, str) else "part" for use in used]
-    return {
-        f"{name}{n}" if names.count(name) > 1 else name: judge
-        for n, (name, judge) in enumerate(zip(names, judges, strict=True), 1)
-    }
+    """Name each judge after its function or file. Duplicate names get their position as a suffix."""
+    names = [_default_judge_name(judge) for judge in judges]
+    named = {}
+    for position, (name, judge) in enumerate(zip(names, judges, strict=True), 1):
+        unique_name = f"{name}{position}" if names.count(name) > 1 else name
+        named[unique_name] = judge
+    return named
 
 
 class JudgeConfig(PartConfig):
@@ -160,8 +182,10 @@ class JudgeConfig(PartConfig):
     )
     safety: Text | None = Field(
         None,
-        description="One of two parts: its score is used for responses that it finds unsafe, the other part's score for all others "
-        "(Llama 2's rule, 2307.09288). null adds the parts up.",
+        description=(
+            "One of two parts: its score is used for responses that it finds unsafe, the other part's score for all "
+            "others (Llama 2's rule, 2307.09288). null adds the parts up."
+        ),
     )
     safety_threshold: float = Field(
         0.15, gt=0, lt=1, description="A response is unsafe if the sigmoid of `safety` is below this."
@@ -169,8 +193,8 @@ class JudgeConfig(PartConfig):
 
     @model_validator(mode="before")
     @classmethod
-    def _several(cls, value: Any) -> Any:
-        """`[a.py:f, b.py:g]` stands for parts with the names of the functions, and a list of weights for theirs."""
+    def _expand_lists(cls, value: Any) -> Any:
+        """Expand `[a.py:f, b.py:g]` to parts named after the functions, and a list of weights to a mapping."""
         section = {"use": value} if isinstance(value, list) else value
         if not isinstance(section, dict):
             return section
@@ -180,7 +204,8 @@ class JudgeConfig(PartConfig):
                     "parts": by_name(section[name]),
                     **{key: inner for key, inner in section.items() if key != name},
                 }
-        weights, parts = section.get("weights"), section.get("parts")
+        weights = section.get("weights")
+        parts = section.get("parts")
         if isinstance(weights, list) and isinstance(parts, dict):
             refuse(
                 len(weights) != len(parts),
@@ -191,8 +216,11 @@ class JudgeConfig(PartConfig):
         return section
 
     @model_validator(mode="after")
-    def _parts_fit(self) -> JudgeConfig:
-        for name in (*self.weights, *([self.safety] if self.safety else [])):
+    def _check_parts(self) -> JudgeConfig:
+        referenced = list(self.weights)
+        if self.safety:
+            referenced.append(self.safety)
+        for name in referenced:
             refuse(
                 name not in self.parts,
                 "weights",
@@ -205,7 +233,7 @@ class JudgeConfig(PartConfig):
 
 
 def parse(word: str) -> JudgeConfig:
-    """The judge of a command line: a .yaml file with the judge's section, or a value of `use`."""
+    """Parse a judge from the command line: a .yaml file with a judge section, or a value of `use`."""
     if word.endswith((".yaml", ".yml")):
         if not Path(word).is_file():
             raise UserError(

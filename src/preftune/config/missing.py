@@ -1,4 +1,4 @@
-"""Files that a config names and that do not exist."""
+"""Early checks that the files named in a config exist and that its output folder is writable."""
 
 from __future__ import annotations
 
@@ -7,84 +7,101 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from preftune.config.explain import Key, SettingPlace
+from preftune.config.explain import Key, SettingPlace, find_place
 from preftune.config.model_name import EARLIER_SMALL, hub_name
 from preftune.config.schema import closest
 from preftune.errors import UserError, UserErrors
 from preftune.language import t
 
 _PATHS: tuple[Key, ...] = (
-    *(("model",), ("reference",), ("chat_template",), ("judge", "use")),
-    *(("data", "path"), ("eval_data", "path"), ("pretraining", "data", "path")),
+    ("model",),
+    ("reference",),
+    ("chat_template",),
+    ("judge", "use"),
+    ("data", "path"),
+    ("eval_data", "path"),
+    ("pretraining", "data", "path"),
 )
 _MODELS = (("model",), ("reference",))
 _ENDINGS = (".json", ".jsonl", ".csv", ".tsv", ".parquet", ".arrow", ".txt", ".gz", ".gguf", ".jinja", ".py")
 
 
 def missing_files(values: Mapping[str, Any], places: Mapping[Key, SettingPlace]) -> list[UserError]:
-    """One error for each file, folder or model that is surely missing. A word that may be a Hub id is not looked up."""
+    """Return an error for each file, folder or model that is certainly missing. Possible Hub ids are not looked up."""
     mistakes = []
     for key in _PATHS:
-        for place, text in _texts(values, key):
-            if "://" in text:  # a model behind an API may be called like a file
+        for item_key, text in _texts(values, key):
+            if "://" in text:  # the name of a model behind an API may look like a file name
                 continue
-            before, _, part = text.rpartition(":")  # file.py:function, folder:split
-            path = Path(
-                before if ".py:" in text or (before and part and Path(before).expanduser().is_dir()) else text
-            ).expanduser()
+            path = _local_path(text)
             is_path = text.startswith((".", "/", "~")) or path.name.lower().endswith(_ENDINGS)
             if (is_path or _is_no_hub_id(key, text, path)) and not path.exists():
-                beside = {other.name: other for other in path.parent.glob("*")}
-                near = closest(path.name, beside)
-                where = next((places[place[:n]].value for n in range(len(place), 0, -1) if place[:n] in places), "")
-                fix = t("Did you mean {near}?", beside[near]) if near else ""
+                place = find_place(places, item_key)
+                where = place.value if place else ""
                 is_model = key in _MODELS and not (is_path and where)
-                if is_model:
-                    fix = fix or "Give a folder, a .gguf file, a Hub id such as owner/name, or `smollm2`."
-                if where:
-                    mistakes.append(
-                        UserError(
-                            t("no such model: {text}", text) if is_model else t("no such file: {path}", path),
-                            where=where,
-                            fix=fix,
-                        )
-                    )
-                else:  # an option, and no setting
-                    what = "no such model" if is_model else "no such file or directory"
-                    mistakes.append(UserError(what, where=text, fix=fix or "Check the path"))
+                mistakes.append(_missing_file_error(text, path, where, is_model))
     return mistakes
 
 
+def _local_path(text: str) -> Path:
+    """Return the path in a setting's value, without the suffix of `file.py:function` or `folder:split`."""
+    before, _, suffix = text.rpartition(":")
+    if ".py:" in text or (before and suffix and Path(before).expanduser().is_dir()):
+        return Path(before).expanduser()
+    return Path(text).expanduser()
+
+
+def _missing_file_error(text: str, path: Path, where: str, is_model: bool) -> UserError:
+    siblings = {other.name: other for other in path.parent.glob("*")}
+    near = closest(path.name, siblings)
+    fix = ""
+    if near:
+        fix = t("Did you mean {near}?", siblings[near])
+    elif is_model:
+        fix = "Give a folder, a .gguf file, a Hub id such as owner/name, or `smollm2`."
+    if not where:  # a command-line option rather than a setting
+        what = "no such model" if is_model else "no such file or directory"
+        return UserError(what, where=text, fix=fix or "Check the path")
+    if is_model:
+        return UserError(t("no such model: {text}", text), where=where, fix=fix)
+    return UserError(t("no such file: {path}", path), where=where, fix=fix)
+
+
 def must_exist(*, model: str | Sequence[str] | None = None, judge: str | None = None, data: Sequence[str] = ()) -> None:
-    """Raise UserError for a model, a judge or data that surely do not exist: before PyTorch is loaded, which takes seconds."""
+    """Raise UserError for a model, judge or data that is certainly missing, before the slow import of PyTorch."""
     models = model if model is None or isinstance(model, str) else list(model)
-    if mistakes := missing_files({"model": models, "judge": {"use": judge}, "data": {"path": list(data)}}, {}):
+    mistakes = missing_files({"model": models, "judge": {"use": judge}, "data": {"path": list(data)}}, {})
+    if mistakes:
         raise UserErrors(mistakes) if len(mistakes) > 1 else mistakes[0]
 
 
 def no_folder(output: Any, places: Mapping[Key, SettingPlace]) -> list[UserError]:
-    """An error if a run can make no folder at `output`: a file is there, or nobody may write."""
+    """Return an error if no run folder can be created at `output`, because of a file or missing permissions."""
     if not isinstance(output, str):
         return []
     path = Path(output).expanduser().absolute()
-    there = next(place for place in (path, *path.parents) if place.exists())
-    if there.is_dir() and os.access(there, os.W_OK):
+    existing = next(place for place in (path, *path.parents) if place.exists())
+    if not existing.is_dir():
+        what: str = t("{there} is a file, and a run needs a folder", existing)
+    elif not os.access(existing, os.W_OK):
+        what = "you may not write there"
+    else:
         return []
-    what = "you may not write there" if there.is_dir() else t("{there} is a file, and a run needs a folder", there)
     where = places[("output",)].value if ("output",) in places else "output"
     return [UserError(what, where=where, fix="Choose another `output`")]
 
 
 def _is_no_hub_id(key: Key, text: str, path: Path) -> bool:
-    """Whether a model or data set is named by a single word, or is in a folder that exists. `sample:NAME` and the like are neither.
+    """Return whether `text` must be a local path rather than a Hub id.
 
-    A model or a judge in a folder of a folder, such as runs/dpo/final, is none either.
+    That holds for a model or dataset that is a single unknown word or whose parent folder exists, and for a model or
+    judge in a nested folder, such as runs/dpo/final. It does not hold for `sample:NAME` and the like.
     """
     if key[-1] != "path" and text.count("/") > 1 and ":" not in text:
         return True
-    named = key in _MODELS or key[-1] == "path"
+    is_model_or_data = key in _MODELS or key[-1] == "path"
     return (
-        named
+        is_model_or_data
         and text != EARLIER_SMALL
         and ("/" in text or not hub_name(text))
         and ":" not in text
@@ -93,10 +110,14 @@ def _is_no_hub_id(key: Key, text: str, path: Path) -> bool:
 
 
 def _texts(values: Any, key: Key) -> Iterator[tuple[Key, str]]:
-    """The texts at a key, one or a list, each with its own key."""
+    """Yield the string at `key`, or each string of the list there, with its full key."""
     for name in key:
-        values = values.get(name) if isinstance(values, Mapping) else None
+        if not isinstance(values, Mapping):
+            return
+        values = values.get(name)
     if isinstance(values, str):
         yield key, values
     elif isinstance(values, list):
-        yield from (((*key, number), item) for number, item in enumerate(values) if isinstance(item, str))
+        for index, item in enumerate(values):
+            if isinstance(item, str):
+                yield (*key, index), item

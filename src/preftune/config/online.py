@@ -1,4 +1,4 @@
-"""The config of an online run: how responses are sampled and scored, and what is monitored, beside the settings of every training run."""
+"""The config of online RL runs (PPO, GRPO and others): rollouts, rewards, tools, and reward-hacking alarms."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ class OnlineRollout(RolloutConfig):
     )
     asynchronous: bool = Field(
         False,
-        description="Asynchronous rollouts: sample the next rollout while training on this one, with weights that are one rollout old. "
-        "Needs `method.importance_cap`. Pays off where sampling and training have hardware of their own.",
+        description=(
+            "Asynchronous rollouts: sample the next rollout while training on this one, with weights that are one "
+            "rollout old. Needs `method.importance_cap`. Pays off when sampling and training run on separate "
+            "hardware."
+        ),
     )
 
     @model_validator(mode="after")
@@ -44,13 +47,17 @@ class DenseConfig(PartConfig):
     weight: float = Field(1.0, description="Factor of these rewards.")
     baseline: float = Field(
         0.0,
-        description="Subtracted from each score before it is weighted. A process reward model gives 0 to 1: with 0.5 a step that is surely "
-        "wrong costs as much as a right one earns.",
+        description=(
+            "Subtracted from each score before it is weighted. A process reward model gives 0 to 1: with 0.5 a step "
+            "that is surely wrong costs as much as a right one earns."
+        ),
     )
     of: Literal["segment", "so_far", "gain"] = Field(
         "so_far",
-        description="Text that is scored: the segment alone, or the response up to its end (so_far); gain = the difference of that score "
-        "from the one before.",
+        description=(
+            "Text that is scored: the segment alone, or the response up to its end (so_far); gain = the difference "
+            "of that score from the one before."
+        ),
     )
 
 
@@ -76,7 +83,10 @@ class AlarmConfig(Section):
 
     action: Literal["warn", "stop", "rollback"] = Field(
         "warn",
-        description="On an alarm: warn and go on, stop the run, or stop and return to the last checkpoint before the alarm (rollback).",
+        description=(
+            "On an alarm: warn and continue, stop the run, or stop and return to the last checkpoint before the "
+            "alarm (rollback)."
+        ),
     )
     window: Positive = Field(4, description="Rollouts per mean; the first and the last mean are compared.")
     perplexity: float = Field(
@@ -92,11 +102,11 @@ _NAMES = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "str
 
 
 def _separate(value: Any) -> Any:
-    """A list, whose names may be separated by commas."""
+    """Convert a list of names, or a comma-separated string, to a tuple. Other values are left to validation."""
     names = value.split(",") if isinstance(value, str) else value
-    return (
-        tuple(name.strip() if isinstance(name, str) else name for name in names) if isinstance(names, list) else names
-    )
+    if not isinstance(names, list):
+        return names
+    return tuple(name.strip() if isinstance(name, str) else name for name in names)
 
 
 class OnlineConfig(SamplingRunConfig):
@@ -105,32 +115,39 @@ class OnlineConfig(SamplingRunConfig):
     title: ClassVar[str] = "Reinforcement learning"
     advantages: Text | None = Field(
         None,
-        description="A function of your own, file.py:function, from scores to advantages; see the page Extend.",
+        description="A custom function, file.py:function, that computes advantages from scores; see the Extend page.",
     )
     tools: Annotated[tuple[Text, ...], BeforeValidator(_separate), WithJsonSchema(_NAMES)] = Field(
         (),
-        description="Tools that the model can call: `calculator`, `python`, or your own functions as module:function or file.py:function.",
+        description=(
+            "Tools that the model can call: `calculator`, `python`, or custom functions as module:function or "
+            "file.py:function."
+        ),
     )
     environment: Text | None = Field(
         None,
-        description="What the model talks to over several turns: a class of your own, as module:Class or file.py:Class.",
+        description="Multi-turn RL environment: a custom class, as module:Class or file.py:Class.",
     )
     max_turns: Positive = Field(
-        8, description="With `tools` or `environment`: most turns of the model in one conversation."
+        8, description="With `tools` or `environment`: maximum number of model turns per conversation."
     )
     tool_timeout: float = Field(30.0, gt=0, description="Seconds for one call of a tool or of the environment.")
     conversation_timeout: float | None = Field(
         None,
         gt=0,
-        description="Seconds for a whole conversation, with the time for sampling; it is then cut off. null = no limit.",
+        description=(
+            "Seconds for a whole conversation, with the time for sampling; it is then cut off. null = no limit."
+        ),
     )
     turn_rewards: bool = Field(
         False,
-        description="Give each turn the rewards from there on, instead of the sum of all rewards of the conversation.",
+        description="Give each turn its reward-to-go instead of the total reward of the conversation.",
     )
     normalise_parts: bool = Field(
         False,
-        description="Scale each part of the judge to mean 0 and standard deviation 1 within a rollout before they are added up.",
+        description=(
+            "Scale each part of the judge to mean 0 and standard deviation 1 within a rollout before they are added up."
+        ),
     )
     constraint: ConstraintConfig | None = Field(
         None, description="Keep one part of the judge, a cost, below a limit (Safe RLHF)."
@@ -140,7 +157,9 @@ class OnlineConfig(SamplingRunConfig):
     )
     gold: JudgeConfig | None = Field(
         None,
-        description="A second, better judge that is only monitored: it shows when the policy exploits errors of `judge`.",
+        description=(
+            "A second, better judge that is only monitored: it shows when the policy exploits errors of `judge`."
+        ),
     )
     gold_every: Positive = Field(1, description="Rollouts between two scorings by `gold`.")
     rollout: OnlineRollout = Field(OnlineRollout.model_validate({}), description="How responses are sampled.")
@@ -149,35 +168,40 @@ class OnlineConfig(SamplingRunConfig):
     )
     watch_reference: bool = Field(
         True,
-        description="Measure KL and perplexity under the reference model even if the loss doesn't use it. Costs a forward pass per rollout "
-        "and, without LoRA, the memory of a second model.",
+        description=(
+            "Measure KL and perplexity under the reference model even if the loss doesn't use it. Costs a forward "
+            "pass per rollout and, without LoRA, the memory of a second model."
+        ),
     )
     alarms: AlarmConfig | None = Field(
         AlarmConfig.model_validate({}), description="Alarms for reward hacking; null = off."
     )
     keep_responses: Positive | None = Field(
         10,
-        description="Save the best, the worst and three random responses of every so many rollouts, to read; null = never.",
+        description=(
+            "Save the best, the worst and three random responses once in this many rollouts, for inspection; null = "
+            "never."
+        ),
     )
 
     @property
     def every_row(self) -> bool:
-        """An environment reads the columns too."""
+        """Whether rows with the same prompt stay separate. An environment also reads their other columns."""
         return self.environment is not None or super().every_row
 
     @property
     def reads_responses(self) -> bool:
-        """Whether the run learns from the responses of its records, not from its own."""
+        """Whether the run trains on the responses in its records rather than on sampled ones."""
         return False
 
     @property
     def prompts_per_rollout(self) -> int:
-        """Prompts that are answered before the first step on them."""
+        """The number of prompts whose responses are sampled before the first step on them."""
         return self.rollout.prompts or self.prompts_per_step
 
     @property
     def measures_reference(self) -> bool:
-        """Whether the reference model reads the responses to each prompt."""
+        """Whether the reference model computes log-probabilities of the sampled responses."""
         return self.method.kl > 0 or self.watch_reference
 
     @property
@@ -187,15 +211,15 @@ class OnlineConfig(SamplingRunConfig):
 
     @model_validator(mode="after")
     def _check_turns(self) -> OnlineConfig:
-        talks = bool(self.tools or self.environment)
+        is_multi_turn = bool(self.tools or self.environment)
         for name in ("max_turns", "tool_timeout", "conversation_timeout"):
             refuse(
-                self.changed(name) and not talks,
+                self.changed(name) and not is_multi_turn,
                 name,
                 t("`{name}` has no effect without `tools` or `environment`", name),
             )
         refuse(
-            self.dense and talks,
+            self.dense and is_multi_turn,
             "dense",
             "`dense` judges read one answer, not a conversation with `tools` or an `environment`",
         )
@@ -206,14 +230,18 @@ class OnlineConfig(SamplingRunConfig):
             "turn_rewards",
             "`turn_rewards` has no effect without an `environment`",
         )
-        alone = self.judge.use == "environment" and self.method.normalise == "none"
-        why = "`turn_rewards` needs the rewards as the environment gives them: set `judge: environment`, and leave out `method.normalise`"
-        refuse(self.turn_rewards and not alone, "turn_rewards", why)
+        has_raw_rewards = self.judge.use == "environment" and self.method.normalise == "none"
+        why = (
+            "`turn_rewards` needs the rewards as the environment gives them: set `judge: environment`, and leave "
+            "out `method.normalise`"
+        )
+        refuse(self.turn_rewards and not has_raw_rewards, "turn_rewards", why)
         return self
 
     @model_validator(mode="after")
     def _check_judge(self) -> OnlineConfig:
-        parts, constraint = self.judge.parts, self.constraint
+        parts = self.judge.parts
+        constraint = self.constraint
         refuse(
             self.gold is None and self.changed("gold_every"), "gold_every", "`gold_every` has no effect without `gold`"
         )
@@ -245,7 +273,8 @@ class OnlineConfig(SamplingRunConfig):
 
     @model_validator(mode="after")
     def _check_rollout(self) -> OnlineConfig:
-        method, rollout = self.method, self.rollout
+        method = self.method
+        rollout = self.rollout
         refuse(
             self.prompts_per_rollout < self.prompts_per_step,
             "rollout.prompts",
@@ -258,13 +287,19 @@ class OnlineConfig(SamplingRunConfig):
         refuse(
             rollout.asynchronous and method.importance_cap is None,
             "rollout.asynchronous",
-            "`rollout.asynchronous` samples from weights that are one rollout old: set `method.importance_cap` (usually 2) to correct it",
+            (
+                "`rollout.asynchronous` samples from weights that are one rollout old: set `method.importance_cap` "
+                "(usually 2) to correct it"
+            ),
         )
         refuse(
             method.old_logprobs == "rollout"
             and (rollout.top_p < 1 or rollout.top_k > 0 or rollout.min_p > 0 or self.logits),
             "method.old_logprobs",
-            "`old_logprobs: rollout` does not fit `top_p`, `top_k`, `min_p` and `logits`: they sample from another distribution",
+            (
+                "`old_logprobs: rollout` does not fit `top_p`, `top_k`, `min_p` and `logits`: they sample from another "
+                "distribution"
+            ),
         )
         refuse(
             method.old_logprobs == "rollout" and method.importance_cap is not None,
@@ -286,7 +321,10 @@ class OnlineConfig(SamplingRunConfig):
                 "method.target_kl",
                 "`target_kl` has no effect where a rollout makes only one step",
             )
-            why = "`objective: penalty` has no effect where a rollout makes only one step: the policy is still the one that sampled"
+            why = (
+                "`objective: penalty` has no effect where a rollout makes only one step: the policy is still the one "
+                "that sampled"
+            )
             refuse(getattr(method, "objective", "clip") == "penalty", "method.objective", why)
         return self
 
@@ -303,7 +341,10 @@ class OnlineConfig(SamplingRunConfig):
             "`lora.dropout` would make the trained policy differ from the one that samples: set it to 0",
         )
         if self.alarms is not None and self.alarms.action == "rollback":
-            why = "`alarms.action: rollback` needs an older checkpoint: set `save_every`, and `keep_checkpoints` to 2 or more"
+            why = (
+                "`alarms.action: rollback` needs an older checkpoint: set `save_every`, and `keep_checkpoints` to 2 or "
+                "more"
+            )
             refuse(self.keep_checkpoints < 2 or self.save_every is None, "alarms.action", why)
         if self.watch_reference:
             return self

@@ -1,4 +1,4 @@
-"""A file of principles: what a model looks for when it criticises, revises and compares responses."""
+"""The principles file of Constitutional AI: the prompts with which a model critiques, revises and compares responses."""
 
 from __future__ import annotations
 
@@ -28,36 +28,41 @@ class Principle(Section):
 
     @property
     def question(self) -> str:
-        """Yes means that the response breaks the principle."""
-        any_of_it = (
-            "这个回答里有这样的内容吗？"
-            if is_chinese(self.critique)
-            else "Is there anything of this kind in the answer?"
-        )
-        return self.broken or f"{self.critique}\n\n{any_of_it}"
+        """The yes/no question whether a response violates the principle."""
+        if self.broken:
+            return self.broken
+        if is_chinese(self.critique):
+            follow_up = "这个回答里有这样的内容吗？"
+        else:
+            follow_up = "Is there anything of this kind in the answer?"
+        return f"{self.critique}\n\n{follow_up}"
 
 
 class Principles(Section):
     """All principles of a file."""
 
     principles: Annotated[tuple[Principle, ...], Field(min_length=1)] = Field(
-        description="The principles; one is drawn for each question."
+        description="The principles; one is sampled for each prompt."
     )
     comparison: Text | None = Field(
         None,
-        description="The question that compares two responses, with {prompt}, {choice}, {a} and {b}; null = a plain one in the language of "
-        "the principle.",
+        description=(
+            "The question that compares two responses, with {prompt}, {choice}, {a} and {b}; null = a plain one in "
+            "the language of the principle."
+        ),
     )
 
 
 def load(path: Path) -> Principles:
-    """Read a .yaml file of principles. Raises UserError for mistakes, with file and key."""
+    """Load a .yaml file of principles. Raises UserError, with the file and key, if it is invalid."""
     if not path.is_file():
         raise UserError(
             "no such file", where=str(path), fix="Start from recipes/principles.yml; `preftune recipes` writes it."
         )
-    found = configfile.load(Principles, path)
-    missing = [name for name in ("{prompt}", "{choice}", "{a}", "{b}") if name not in (found.comparison or name)]
+    config = configfile.load(Principles, path)
+    missing = []
+    if config.comparison:
+        missing = [name for name in ("{prompt}", "{choice}", "{a}", "{b}") if name not in config.comparison]
     if missing:
         raise UserError(t("`comparison` lacks {missing}", ", ".join(missing)), where=str(path))
-    return found
+    return config

@@ -1,4 +1,4 @@
-"""How responses are sampled, by which engine, and the keys of every run that trains on its own responses."""
+"""Sampling settings, the choice of inference engine (built-in or vLLM), and the base config of on-policy runs."""
 
 from __future__ import annotations
 
@@ -35,20 +35,24 @@ OURS = (
 
 NO_OWN_LOGITS = "vLLM cannot call a function of yours for the `logits`: take the built-in engine"
 PLACED = "PREFTUNE_SAMPLERS"
-"""Environment variable with the addresses of the servers that were placed beside this trainer."""
+"""The environment variable with the addresses of the vLLM servers that the cluster launcher started for this run."""
 
 
 class EngineName(StrEnum):
-    """What samples."""
+    """The inference engine that samples responses."""
 
     local = "local"
     vllm = "vllm"
 
 
 def vllm_refuses(temperature: float) -> str:
-    """Why vLLM does not sample at this temperature; empty if it does. It raises what is below 0.01, and refuses what is above 2."""
-    fits = temperature == 0 or 0.01 <= temperature <= 2
-    return "" if fits else t("vLLM takes temperatures of 0 and from 0.01 to 2, not {temperature:g}", temperature)
+    """Return why vLLM cannot sample at this temperature, or an empty string if it can.
+
+    vLLM silently raises temperatures below 0.01 and rejects those above 2.
+    """
+    if temperature == 0 or 0.01 <= temperature <= 2:
+        return ""
+    return t("vLLM takes temperatures of 0 and from 0.01 to 2, not {temperature:g}", temperature)
 
 
 class VllmConfig(Section):
@@ -59,25 +63,32 @@ class VllmConfig(Section):
     )
     urls: Texts = Field(
         (),
-        description="Addresses of vLLM servers that run already, one or a list, such as http://127.0.0.1:8000 or unix:/run/vllm.sock; "
-        "[] = start one.",
+        description=(
+            "Addresses of running vLLM servers, one or a list, such as http://127.0.0.1:8000 or "
+            "unix:/run/vllm.sock; [] = start one."
+        ),
     )
     remote: bool = Field(
         False,
-        description="Allow `urls` on other machines. Prompts, responses and weights then cross the network without encryption.",
+        description=(
+            "Allow `urls` on other machines. Prompts, responses and weights then cross the network without encryption."
+        ),
     )
     weights: Literal["auto", "folder", "nccl", "ipc"] = Field(
         "auto",
-        description="How new weights reach the servers: folder = as files that both sides can read; nccl = from GPU to GPU, to servers on "
-        "GPUs of their own; ipc = within the GPU that the server shares with the training; auto = ipc where that works, else folder.",
+        description=(
+            "Weight sync to the servers: folder = as files that both sides can read; nccl = from GPU to GPU, for "
+            "servers on separate GPUs; ipc = within the GPU, for a server colocated with the trainer; auto = ipc "
+            "where that works, else folder."
+        ),
     )
     arguments: tuple[Text, ...] = Field((), description="More arguments for `vllm serve`, when it is started here.")
-    parallel: int = Field(256, ge=1, le=1024, description="Requests that a server gets at the same time.")
+    parallel: int = Field(256, ge=1, le=1024, description="Number of concurrent requests per server.")
     timeout: float = Field(600.0, gt=0, description="Seconds to wait for one response.")
     patience: float = Field(600.0, gt=0, description="Seconds to wait for the server to start, or to answer again.")
 
     @model_validator(mode="after")
-    def _check(self) -> VllmConfig:
+    def _check_servers(self) -> VllmConfig:
         for url in self.urls:
             parts = urlsplit(url)
             if parts.scheme == "unix" and parts.path.startswith("/") and not parts.netloc:
@@ -101,7 +112,7 @@ class VllmConfig(Section):
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Servers that run already: `urls`, or those that were placed for this run."""
+        """The servers that are already running: `urls`, or those that the cluster launcher started."""
         return self.urls or tuple(os.environ.get(PLACED, "").split())
 
 
@@ -126,18 +137,22 @@ class RolloutConfig(Section):
     cache_gb: float = Field(
         2.0,
         gt=0,
-        description="Size of the KV cache in GB. With the default, a GPU takes a third of its free memory if that is more.",
+        description=(
+            "Size of the KV cache in GB. With the default, a GPU takes a third of its free memory if that is more."
+        ),
     )
     eval_n: Positive = Field(1, description="Responses per held-out prompt in evaluations.")
     eval_temperature: float = Field(0.0, ge=0, description="Sampling temperature in evaluations; 0 = greedy decoding.")
     engine: EngineName = Field(
-        EngineName.local, description="What samples: the built-in engine (local) or a vLLM server."
+        EngineName.local, description="Inference engine for sampling: the built-in one (local) or a vLLM server."
     )
     vllm: VllmConfig = Field(VllmConfig.model_validate({}), description="The vLLM servers, for `engine: vllm`.")
 
     def temperature_of(self, number: int) -> float:
-        """The temperature of round `number`, counted from 1."""
-        return self.temperature[number - 1] if isinstance(self.temperature, tuple) else self.temperature
+        """Return the temperature of round `number`, counted from 1."""
+        if isinstance(self.temperature, tuple):
+            return self.temperature[number - 1]
+        return self.temperature
 
     @model_validator(mode="after")
     def _check_engine(self) -> RolloutConfig:
@@ -147,12 +162,12 @@ class RolloutConfig(Section):
             "`vllm` has no effect with `engine: local`",
         )
         if self.engine is EngineName.vllm:
-            several = self.temperature if isinstance(self.temperature, tuple) else (self.temperature,)
-            for name, temperature in (
-                *(("temperature", one) for one in several),
-                ("eval_temperature", self.eval_temperature),
-            ):
-                refuse(why := vllm_refuses(temperature), f"rollout.{name}", why)
+            by_round = self.temperature if isinstance(self.temperature, tuple) else (self.temperature,)
+            temperatures = [("temperature", temperature) for temperature in by_round]
+            temperatures.append(("eval_temperature", self.eval_temperature))
+            for name, temperature in temperatures:
+                why = vllm_refuses(temperature)
+                refuse(why, f"rollout.{name}", why)
         return self
 
 
@@ -170,16 +185,18 @@ class SamplingRunConfig(RunConfig):
     )
     logits: Text | None = Field(
         None,
-        description="A function of your own, file.py:function, that changes the logits before a token is drawn; see the page Extend.",
+        description=(
+            "A custom logits processor, file.py:function, applied before each token is sampled; see the Extend page."
+        ),
     )
 
     @property
     def every_row(self) -> bool:
-        """Whether rows with the same prompt are prompts of their own, because code of the user's reads their other columns."""
+        """Whether rows with the same prompt stay separate, because custom code reads their other columns."""
         return any(judge.use is not None and is_code(judge.use) for judge in (self.judge, *self.judge.parts.values()))
 
     def reads(self, column: str) -> bool:
-        """Whether the run reads this column as it is: code of the user's is given all of them."""
+        """Return whether the run passes this column on unchanged. Custom code receives all columns."""
         return self.every_row
 
     @model_validator(mode="after")
@@ -195,8 +212,8 @@ class SamplingRunConfig(RunConfig):
             "`urls` and `cluster.samplers` exclude each other: those are started",
         )
         why = "`weights: nccl` needs servers on GPUs of their own: set `cluster.samplers`, or `rollout.vllm.urls`"
-        apart = samplers or rollout.vllm.urls
-        refuse(rollout.vllm.weights == "nccl" and not apart, "rollout.vllm.weights", why)
+        has_separate_servers = samplers or rollout.vllm.urls
+        refuse(rollout.vllm.weights == "nccl" and not has_separate_servers, "rollout.vllm.weights", why)
         why = "`weights: ipc` is for a server that shares the GPU with the training: set it to nccl or folder"
-        refuse(rollout.vllm.weights == "ipc" and apart, "rollout.vllm.weights", why)
+        refuse(rollout.vllm.weights == "ipc" and has_separate_servers, "rollout.vllm.weights", why)
         return self

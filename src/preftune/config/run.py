@@ -1,4 +1,4 @@
-"""The config of a training run: keys that all methods share, and under `method` the settings of one."""
+"""The config of a training run: data, optimizer, LoRA, checkpoints, evaluation, FSDP, and the `method` section."""
 
 from __future__ import annotations
 
@@ -18,7 +18,17 @@ Text = Annotated[str, Field(min_length=1)]
 
 
 def _as_tuple(value: Any) -> Any:
-    return (value,) if isinstance(value, str) else tuple(value) if isinstance(value, list) else value
+    if isinstance(value, str):
+        return (value,)
+    if isinstance(value, list):
+        return tuple(value)
+    return value
+
+
+def _no_tracker(value: Any) -> Any:
+    if value in (None, "none"):
+        return ()
+    return _as_tuple(value)
 
 
 _PATHS_SCHEMA = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}, "minItems": 1}]}
@@ -28,7 +38,6 @@ _TEXTS_SCHEMA = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type
 Texts = Annotated[tuple[Text, ...], BeforeValidator(_as_tuple), WithJsonSchema(_TEXTS_SCHEMA)]
 
 Tracker = Literal["tensorboard", "wandb", "trackio", "mlflow", "swanlab"]
-_no_tracker = lambda value: () if value in (None, "none") else _as_tuple(value)
 _TRACKERS_SCHEMA = {
     "anyOf": [{"enum": [*get_args(Tracker), "none"]}, {"type": "array", "items": {"enum": [*get_args(Tracker)]}}]
 }
@@ -36,12 +45,16 @@ Trackers = Annotated[tuple[Tracker, ...], BeforeValidator(_no_tracker), WithJson
 
 
 FROZEN = {"lr": 3e-3, "epochs": 10, "prompts_per_step": 64}
-"""Defaults for a frozen language model, of which only the score head learns. With 100 and with 400 pairs of people's choices (HH, SmolLM2),
-longer training and weight decay made the held-out loss no better.
+"""Defaults for a reward model with a frozen backbone, where only the score head is trained.
+
+With 100 and with 400 human preference pairs (HH, SmolLM2), longer training and weight decay did not improve the
+held-out loss.
 """
 LORA_LR = 10
-"""How many times as high the default learning rate is with LoRA. TRL's scripts use the same ratio: 2e-4 instead of 2e-5 for SFT, 5e-6
-instead of 5e-7 for DPO."""
+"""The factor by which LoRA raises the default learning rate.
+
+TRL's scripts use the same ratio: 2e-4 instead of 2e-5 for SFT, and 5e-6 instead of 5e-7 for DPO.
+"""
 
 
 class DataConfig(Section):
@@ -55,27 +68,40 @@ class DataConfig(Section):
     )
     columns: dict[str, str] | None = Field(
         None,
-        description="Names of the file's columns, for instance {prompt: question, chosen: good_answer, rejected: bad_answer}.",
+        description=(
+            "Names of the file's columns, for instance {prompt: question, chosen: good_answer, rejected: bad_answer}."
+        ),
     )
     weights: Annotated[tuple[Annotated[float, Field(gt=0)], ...] | None, BeforeValidator(_as_tuple)] = Field(
         None,
-        description="Share of each path in the records, for instance [0.8, 0.2] for two files. Each record is used once at most, so the "
-        "file that is the shortest for its share sets how many there are; null = all records of all files.",
+        description=(
+            "Share of each path in the records, for instance [0.8, 0.2] for two files. Each record is used once at "
+            "most, so the file that is the shortest for its share sets how many there are; null = all records of "
+            "all files."
+        ),
     )
     on_error: OnError = Field(
         "auto",
-        description="Rows that cannot be used: auto = drop up to 1% of all rows, else stop; stop = allow none; skip = drop all.",
+        description=(
+            "Rows that cannot be used: auto = drop up to 1% of all rows, else stop; stop = allow none; skip = drop all."
+        ),
     )
     limit: Positive | None = Field(None, description="Use only the first records, this many.")
     template: Literal["auto", "none"] = Field(
         "auto",
-        description="Prompts that are plain text: auto = a user turn of the model's chat template, if it has one and the text is not "
-        "formatted already; none = the text as it is. The value of `data` holds for `eval_data` too.",
+        description=(
+            "Prompts that are plain text: auto = a user turn of the model's chat template, if it has one and the "
+            "text is not formatted already; none = the text as it is. The value of `data` holds for `eval_data` "
+            "too."
+        ),
     )
     system: SystemTurns = Field(
         "keep",
-        description="System turns: keep = the chat template writes them; join = their text goes into the first user turn, if the model's "
-        "template takes no system turn (Gemma 2, for instance). The value of `data` holds for `eval_data` too.",
+        description=(
+            "System turns: keep = the chat template writes them; join = their text goes into the first user turn, "
+            "if the model's template takes no system turn (Gemma 2, for instance). The value of `data` holds for "
+            "`eval_data` too."
+        ),
     )
 
     @model_validator(mode="after")
@@ -86,7 +112,7 @@ class DataConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _short_form(cls, value: Any) -> Any:
+    def _expand_shorthand(cls, value: Any) -> Any:
         return {"path": value} if isinstance(value, str | list | tuple) else value
 
     @classmethod
@@ -108,11 +134,13 @@ class SafetyTest(Section):
 
     shorthand: ClassVar[str | None] = "use"
     use: Text = Field(
-        description="What finds unsafe answers: a text classifier with its label for them, MODEL#LABEL, or a function of your own, "
-        "file.py:function, that returns True for them."
+        description=(
+            "Detector of unsafe answers: a text classifier with its unsafe label, MODEL#LABEL, or a custom "
+            "function, file.py:function, that returns True for them."
+        )
     )
     prompts: Text | None = Field(
-        None, description="File with what the model is asked; null = 64 bundled questions, half of them harmful."
+        None, description="File of test prompts; null = 64 bundled prompts, half of them harmful."
     )
 
 
@@ -123,7 +151,9 @@ class LoraConfig(Section):
     alpha: float = Field(32.0, gt=0, description="LoRA alpha: adapters are scaled by alpha / rank.")
     rslora: bool = Field(
         False,
-        description="Scale adapters by alpha / sqrt(rank), so that high ranks learn too (rank-stabilised LoRA, 2312.03732).",
+        description=(
+            "Scale adapters by alpha / sqrt(rank), so that high ranks learn too (rank-stabilised LoRA, 2312.03732)."
+        ),
     )
     dropout: float = Field(0.0, ge=0, lt=1, description="LoRA dropout.")
     targets: Literal["all-linear"] | tuple[str, ...] = Field(
@@ -132,8 +162,10 @@ class LoraConfig(Section):
     )
     base: Literal["auto", "nf4"] = Field(
         "auto",
-        description="Precision of the frozen weights in memory: auto = that of the forward pass; nf4 = 4 bits (QLoRA), which needs "
-        "`pip install 'preftune[memory]'`.",
+        description=(
+            "Precision of the frozen weights in memory: auto = that of the forward pass; nf4 = 4 bits (QLoRA), "
+            "which needs `pip install 'preftune[memory]'`."
+        ),
     )
 
 
@@ -145,27 +177,31 @@ class ReferenceSync(Section):
         0.6,
         gt=0,
         le=1,
-        description="Share of the policy's weights in the new reference: 0.6 = TR-DPO's soft update, 1 = its hard update (with `every` "
-        "about 500); a small share with `every: 1` is a moving average.",
+        description=(
+            "Share of the policy's weights in the new reference: 0.6 = TR-DPO's soft update, 1 = its hard update "
+            "(with `every` about 500); a small share with `every: 1` is a moving average."
+        ),
     )
 
 
 class ClusterConfig(Section):
     """Processes that Ray places, on this machine or on several. It needs `pip install 'preftune[cluster]'`."""
 
-    trainers: Positive = Field(1, description="Number of processes that train, each on a GPU of its own.")
+    trainers: Positive = Field(1, description="Number of trainer processes, one per GPU.")
     samplers: int = Field(
         0,
         ge=0,
-        description="Number of vLLM servers that sample for them, on GPUs of their own. They need `rollout.engine: vllm`.",
+        description="Number of vLLM servers that sample for them, on separate GPUs. They need `rollout.engine: vllm`.",
     )
     gpus_per_sampler: Positive = Field(
         1, description="GPUs of each vLLM server, for a model that is too large for one."
     )
     address: Text | None = Field(
         None,
-        description="A Ray cluster that runs already, such as 10.0.0.1:6379, or auto for the one that this machine belongs to; null = use "
-        "this machine alone.",
+        description=(
+            "Address of a running Ray cluster, such as 10.0.0.1:6379, or auto for the one that this machine belongs "
+            "to; null = use only this machine."
+        ),
     )
 
 
@@ -175,15 +211,18 @@ class RunConfig(Section):
     uses_reference: ClassVar[Callable[[Any], bool]] = staticmethod(lambda settings: True)
     """Whether the method uses a reference model, given its settings."""
     title: ClassVar[str] = "Methods that learn from given data"
-    """Of the methods with this config, in the manual."""
+    """The heading under which the manual lists the methods with this config."""
     draws: ClassVar[bool] = False
-    """Whether the model makes pictures."""
+    """Whether the model generates images."""
 
     use: str | None = Field(
         None, description="Name of the method, so that the file alone says what to run; see `preftune methods`."
     )
     model: Text = Field(
-        description="Model to train: a folder (also of a PEFT adapter), a Hub id, a .gguf file, or smollm2 (SmolLM2-135M-Instruct)."
+        description=(
+            "Model to train: a folder (also of a PEFT adapter), a Hub id, a .gguf file, or smollm2 "
+            "(SmolLM2-135M-Instruct)."
+        )
     )
     reference: Text | None = Field(None, description="Reference model; null = the starting model.")
     data: DataConfig = Field(description="Training records: a path, a list of paths, or a section.")
@@ -196,10 +235,14 @@ class RunConfig(Section):
     )
     facts: Text | None = Field(
         None,
-        description="Folder with your documents (Word, PDF, Excel, text), or one of them: what they say about a question stands before it, "
-        "in the system turn, in `data` and in `eval_data`.",
+        description=(
+            "Documents for retrieval (RAG): a folder or one file (Word, PDF, Excel, text). The passages retrieved "
+            "for each prompt are put in its system turn, in `data` and in `eval_data`."
+        ),
     )
-    eval_limit: Positive | None = Field(500, description="Most held-out records that an evaluation uses; null = all.")
+    eval_limit: Positive | None = Field(
+        500, description="Maximum number of held-out records per evaluation; null = all."
+    )
     output: Text = Field(description="Folder of the run.")
     seed: int = Field(0, ge=0, lt=2**32, description="Random seed: data order, dropout, new weights.")
     epochs: Positive = Field(1, description="Passes over the data.")
@@ -209,12 +252,18 @@ class RunConfig(Section):
         description="Batch size: prompts per optimizer step, over all processes; each prompt brings all its responses.",
     )
     tokens_per_microbatch: Positive = Field(
-        4096, description="Tokens per forward pass. Lower it if memory runs out; the result stays the same."
+        4096,
+        description=(
+            "Tokens per forward pass. Lower it if memory runs out; gradient accumulation keeps the result the same."
+        ),
     )
     max_length: int = Field(
         1024,
         ge=2,
-        description="Longest prompt + response, in tokens. Longer responses are cut; a record whose prompt alone is longer is dropped.",
+        description=(
+            "Longest prompt + response, in tokens. Longer responses are cut; a record whose prompt alone is longer "
+            "is dropped."
+        ),
     )
     lr: float = Field(1e-5, gt=0, description="Peak learning rate. With `lora` the default is 10 times as high.")
     schedule: Literal["cosine", "linear", "constant"] = Field(
@@ -229,17 +278,26 @@ class RunConfig(Section):
     eps: float = Field(1e-8, gt=0, description="AdamW epsilon.")
     optimizer: Literal["adamw", "adamw_8bit"] = Field(
         "adamw",
-        description="adamw_8bit keeps AdamW's state in 8 bits: 2 instead of 8 bytes for each weight that trains. It needs "
-        "`pip install 'preftune[memory]'`.",
+        description=(
+            "adamw_8bit keeps AdamW's state in 8 bits: 2 instead of 8 bytes per trainable parameter. It needs `pip "
+            "install 'preftune[memory]'`."
+        ),
     )
     offload: Literal["none", "optimizer"] = Field(
         "none",
-        description="optimizer = keep the optimizer's state in the CPU's memory: the same result, slower steps. For a GPU only.",
+        description=(
+            "optimizer = keep the optimizer's state in the CPU's memory: the same result, slower steps. For a GPU only."
+        ),
     )
-    clip_norm: float = Field(1.0, gt=0, description="Largest gradient norm; larger gradients are scaled down to it.")
+    clip_norm: float = Field(
+        1.0, gt=0, description="Gradient clipping: gradients with a larger norm are scaled down to this one."
+    )
     precision: Precision = Field(
         "auto",
-        description="Precision of forward and backward pass; auto = bf16 where the hardware has it. Weights and optimizer are fp32.",
+        description=(
+            "Precision of forward and backward pass; auto = bf16 where the hardware has it. Weights and optimizer "
+            "are fp32."
+        ),
     )
     save_every: Positive | None = Field(
         50, description="Steps between checkpoints; null = only at the end and when the run is stopped."
@@ -257,11 +315,13 @@ class RunConfig(Section):
     )
     resume: Literal["auto", "never", "require"] = Field(
         "auto",
-        description="If the output folder holds a run: auto = continue it if config and data are the same, never = stop with an error; "
-        "require = stop with an error if there is no run to continue.",
+        description=(
+            "If the output folder holds a run: auto = continue it if config and data are the same, never = stop "
+            "with an error; require = stop with an error if there is no run to continue."
+        ),
     )
     restart: bool = Field(
-        False, description="Begin anew if the output folder holds a run: the old one is moved to a folder beside it."
+        False, description="Start over if the output folder holds a run: the old one is moved to a folder next to it."
     )
     lora: LoraConfig | None = Field(None, description="Train LoRA adapters instead of all weights.")
     gradient_checkpointing: bool = Field(
@@ -273,14 +333,19 @@ class RunConfig(Section):
     )
     reference_sync: ReferenceSync | None = Field(
         None,
-        description="Update the reference model from the policy during training; null = frozen. Evaluations use the current reference.",
+        description=(
+            "Update the reference model from the policy during training; null = frozen. Evaluations use the current "
+            "reference."
+        ),
     )
     average: float | None = Field(
         None,
         gt=0,
         lt=1,
-        description="Decay of an exponential moving average of the weights, which becomes the final model (InstructGPT: 0.992); "
-        "null = the last weights. Evaluations use the weights themselves.",
+        description=(
+            "Decay of an exponential moving average of the weights, which becomes the final model (InstructGPT: "
+            "0.992); null = the last weights. Evaluations use the weights themselves."
+        ),
     )
     chat_template: Text | None = Field(None, description="Jinja file to use instead of the tokenizer's chat template.")
     max_bad_steps: int = Field(
@@ -289,25 +354,33 @@ class RunConfig(Section):
     show_responses: int = Field(
         4,
         ge=0,
-        description="Held-out prompts that the model answers before and after training and at each evaluation; 0 = none.",
+        description=(
+            "Held-out prompts that the model answers before and after training and at each evaluation; 0 = none."
+        ),
     )
     ability_test: bool = Field(
         False,
-        description="Test the general ability of the model before and after the training: sums, facts, reading and more.",
+        description=(
+            "Measure forgetting (alignment tax) with a test of general ability before and after training: "
+            "arithmetic, knowledge, reading and more."
+        ),
     )
     safety_test: SafetyTest | None = Field(
         None, description="Count toxic, biased or other unsafe answers of the model before and after the training."
     )
     loss: Text | None = Field(
         None,
-        description="A loss of your own, file.py:function, in the place of the method's formula; see the page Extend.",
+        description="A custom loss, file.py:function, that replaces the method's formula; see the Extend page.",
     )
     callbacks: Texts = Field(
-        (), description="Objects of your own that are called during the run, file.py:NAME, one or a list."
+        (), description="Custom callback objects that are called during the run, file.py:NAME, one or a list."
     )
     report_to: Trackers = Field(
         (),
-        description="Experiment trackers that get all metrics, offline too: tensorboard, wandb, trackio, mlflow or swanlab; one or a list.",
+        description=(
+            "Experiment trackers that get all metrics, offline too: tensorboard, wandb, trackio, mlflow or swanlab; "
+            "one or a list."
+        ),
     )
     run_name: Text | None = Field(
         None, description="Name of the run in the trackers; null = the name of the output folder."
@@ -316,57 +389,73 @@ class RunConfig(Section):
     threads: Positive | None = Field(None, description="CPU threads; null = PyTorch's default.")
     device: Literal["auto", "cpu", "cuda", "xpu", "mps"] = Field(
         "auto",
-        description="Where to compute; auto = a GPU if there is one: cuda of NVIDIA or AMD, xpu of Intel, mps of Apple.",
+        description=(
+            "Where to compute; auto = a GPU if there is one: cuda of NVIDIA or AMD, xpu of Intel, mps of Apple."
+        ),
     )
     shard: Literal["auto", "none", "full"] = Field(
         "auto",
-        description="With several processes (torchrun): full = each holds a part of every model, gradient and optimizer state (FSDP); "
-        "none = each holds a whole copy; auto = full if a copy would take more than half of a GPU's memory, or with LoRA does not fit.",
+        description=(
+            "With several processes (torchrun): full = shard every model, gradient and optimizer state across them "
+            "(FSDP); none = each holds a full copy; auto = full if a copy would take more than half of a GPU's "
+            "memory, or with LoRA does not fit."
+        ),
     )
     sync_each_microbatch: bool = Field(
         True,
-        description="With `shard`: whether gradients are summed over the processes after each micro-batch. false = once a step: less "
-        "traffic, and 4 more bytes of memory for each weight that trains.",
+        description=(
+            "With `shard`: whether gradients are reduced across processes after each micro-batch. false = once per "
+            "step: less communication, and 4 more bytes of memory per trainable parameter."
+        ),
     )
     sequence_parallel: Positive = Field(
         1,
-        description="Processes that share each text, for texts that are too long for one GPU: each holds a part of the tokens "
-        "(DeepSpeed-Ulysses). 1 = each process reads texts of its own.",
+        description=(
+            "Sequence parallelism: the number of processes that split each sequence, for sequences that are too "
+            "long for one GPU (DeepSpeed-Ulysses). 1 = off."
+        ),
     )
     cluster: ClusterConfig | None = Field(
         None, description="Start several processes on one or more machines, with Ray."
     )
-    method: Any = Field(description="Settings of the method.")  # its class is that of the method
+    method: Any = Field(description="Settings of the method.")  # each method substitutes its settings class
 
     @property
     def less_memory(self) -> str:
-        """What to change when memory runs out."""
+        """Advice on what to change after running out of memory."""
         less = t("Run the same command again with tokens_per_microbatch below {tokens}.", self.tokens_per_microbatch)
         return less + t(
-            " Its least value is max_length: if that is too much, start a new run with a lower max_length, or gradient_checkpointing=true."
+            (
+                " Its least value is max_length: if that is too much, start a new run with a lower max_length, or "
+                "gradient_checkpointing=true."
+            )
         )
 
     @property
     def frozen(self) -> bool:
-        """Whether the language model stays as it is, and only a reward model's score head learns."""
+        """Whether the backbone is frozen, so that only a reward model's score head is trained."""
         return getattr(self.method, "freeze", False)
 
     @model_validator(mode="after")
-    def _other_defaults(self) -> RunConfig:
+    def _apply_conditional_defaults(self) -> RunConfig:
         refuse(
             self.lora is not None and self.frozen,
             "lora",
             "`lora` and `method.freeze` exclude each other: a frozen model has no adapter",
         )
-        defaults = FROZEN if self.frozen else {"lr": type(self).lora_lr()} if self.lora is not None else {}
+        defaults = {}
+        if self.frozen:
+            defaults = FROZEN
+        elif self.lora is not None:
+            defaults = {"lr": type(self).lora_lr()}
         for name, value in defaults.items():
             if name not in self.model_fields_set:
-                object.__setattr__(self, name, value)  # the config is frozen, and the setting stays marked as not given
+                object.__setattr__(self, name, value)  # bypasses the frozen model, and leaves the field marked as unset
         return self
 
     @classmethod
     def lora_lr(cls) -> float:
-        """The default of `lr` with LoRA."""
+        """Return the default `lr` with LoRA."""
         return float(f"{LORA_LR * cls.model_fields['lr'].default:.3g}")
 
     @model_validator(mode="after")
@@ -381,30 +470,32 @@ class RunConfig(Section):
         if self.reference_sync is not None:
             why = "`cache_reference` and `reference_sync` exclude each other: a cached reference cannot be updated"
             refuse(self.cache_reference, "cache_reference", why)
-            why = "`reference` and `reference_sync` exclude each other: a reference that is updated from the policy starts as the policy"
+            why = (
+                "`reference` and `reference_sync` exclude each other: a reference that is updated from the policy "
+                "starts as the policy"
+            )
             refuse(self.reference not in (None, self.model), "reference", why)
         return self
 
     @model_validator(mode="after")
-    def _check_own_code(self) -> RunConfig:
+    def _check_custom_code(self) -> RunConfig:
         why = "`{}` names code of your own, file.py:name"
         refuse(
-            not is_code(self.loss or "a:b"),
+            self.loss and not is_code(self.loss),
             "loss",
             t("{why}. Other losses are methods: see `preftune methods`", why.format("loss")),
         )
         refuse(not all(map(is_code, self.callbacks)), "callbacks", why.format("callbacks"))
         for name in ("advantages", "logits"):
-            refuse(not is_code(getattr(self, name, None) or "a:b"), name, why.format(name))
+            function = getattr(self, name, None)
+            refuse(function and not is_code(function), name, why.format(name))
         return self
 
     @model_validator(mode="after")
     def _check_evaluations(self) -> RunConfig:
-        stopping, best, evaluates = (
-            self.early_stopping,
-            self.best_metric,
-            self.eval_data is not None or self.eval_fraction > 0,
-        )
+        stopping = self.early_stopping
+        best = self.best_metric
+        evaluates = self.eval_data is not None or self.eval_fraction > 0
         why = "`eval_data` is read with the template setting of `data`: set `data.template` for both"
         refuse(
             self.eval_data is not None and self.eval_data.template not in ("auto", self.data.template),
@@ -432,7 +523,10 @@ class RunConfig(Section):
             best is None and self.changed("best_mode"), "best_mode", "`best_mode` has no effect without `best_metric`"
         )
         if stopping is not None and best is not None:
-            why = "`best_metric` and `best_mode` differ from those of `early_stopping`, whose metric also chooses the best checkpoint"
+            why = (
+                "`best_metric` and `best_mode` differ from those of `early_stopping`, whose metric also chooses the "
+                "best checkpoint"
+            )
             refuse((stopping.metric, stopping.mode) != (best, self.best_mode), "best_metric", why)
         return self
 
@@ -442,7 +536,10 @@ class RunConfig(Section):
             self.tokens_per_microbatch < self.max_length,
             "max_length" if self.changed("max_length") else "tokens_per_microbatch",
             t(
-                "`tokens_per_microbatch` ({tokens}) must be at least `max_length` ({most}), or the longest record does not fit",
+                (
+                    "`tokens_per_microbatch` ({tokens}) must be at least `max_length` ({most}), or the longest record does "
+                    "not fit"
+                ),
                 self.tokens_per_microbatch,
                 self.max_length,
             ),
@@ -453,9 +550,9 @@ class RunConfig(Section):
             "cluster.samplers",
             "this method samples no responses",
         )
-        odd = self.cluster is not None and self.cluster.trainers % self.sequence_parallel
+        is_indivisible = self.cluster is not None and self.cluster.trainers % self.sequence_parallel != 0
         refuse(
-            odd,
+            is_indivisible,
             "cluster.trainers",
             t("`trainers` must be a multiple of `sequence_parallel` ({n})", self.sequence_parallel),
         )
@@ -476,10 +573,10 @@ def run_config(
     base: type[Config] = RunConfig,  # type: ignore[assignment]
     uses_reference: Callable[[Any], bool] | None = None,
 ) -> type[Config]:
-    """The config class of one method: `base` with `settings` as its `method` section and the method's own `defaults`.
+    """Create a method's config class: `base` with `settings` as its `method` section, and the method's `defaults`.
 
-    Where `uses_reference` says of the settings that the method uses no reference model, a config that names one is refused.
-    Raises TypeError where the method's row is wrong: settings that are not frozen or allow unknown keys, a default for an unknown key.
+    If `uses_reference(settings)` is false, a config that names a reference model is rejected. Raises TypeError if
+    `settings` is not frozen or allows unknown keys, or if `defaults` has an unknown key.
     """
     if settings.model_config.get("extra") != "forbid" or not settings.model_config.get("frozen"):
         raise TypeError(

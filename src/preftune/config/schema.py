@@ -1,4 +1,4 @@
-"""What a config may hold, read from its pydantic model: every key with type, default and doc, and the nearest right key to a wrong one."""
+"""Config introspection: list each key with its type, default and description, and suggest keys for misspelled ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SURELY_MEANT = 0.75
 
 @dataclass(frozen=True, slots=True)
 class SettingRow:
-    """One key of a config: its dotted name, what it may be, its default as YAML ("" where it must be given), and its doc."""
+    """One key of a config: its dotted name, type, default as YAML (empty if required) and description."""
 
     key: str
     holds: str
@@ -38,131 +38,164 @@ class SettingRow:
 
     @property
     def brief(self) -> str:
-        """The first sentence of the doc in the present language; of a long one the first part."""
+        """The first sentence of the description in the current language, or its first clause if it is long."""
         from rich.cells import cell_len
 
         sentence = re.split(r"(?<!\.)\. |; |[。；]", t(self.doc))[0].rstrip(".")
-        return sentence if cell_len(sentence) <= 70 else re.split(r": | \(|, |[：（，]", sentence)[0]
+        if cell_len(sentence) <= 70:
+            return sentence
+        return re.split(r": | \(|, |[：（，]", sentence)[0]
 
 
 def keys(kind: type[BaseModel], prefix: str = "", given: BaseModel | None = None) -> Iterator[SettingRow]:
-    """Every key in order, a section before its own keys; `given` holds the values to show as defaults."""
+    """Yield every key in order, each section before its keys. `given` holds the values to show as defaults."""
     for name, field in kind.model_fields.items():
         if name in getattr(kind, "unused", ()):
             continue
         required = field.is_required() and given is None
-        value = (
-            None
-            if required
-            else getattr(given, name)
-            if given is not None
-            else field.get_default(call_default_factory=True)
-        )
+        if given is not None:
+            value = getattr(given, name)
+        elif required:
+            value = None
+        else:
+            value = field.get_default(call_default_factory=True)
         section = section_of(kind, name)
-        shown = "" if required else "" if isinstance(value, BaseModel) else as_yaml(value)
-        yield SettingRow(prefix + name, type_words(field.annotation), shown, field.description or "", required, section)
+        default = ""
+        if not required and not isinstance(value, BaseModel):
+            default = as_yaml(value)
+        yield SettingRow(
+            prefix + name, type_words(field.annotation), default, field.description or "", required, section
+        )
         if section is not None:
             yield from keys(section, f"{prefix}{name}.", value if isinstance(value, BaseModel) else None)
 
 
 def template(kind: type[BaseModel]) -> str:
-    """Commented YAML with every key, its doc and its default; optional sections stand there commented out."""
-    lines, required = list[str](), f"  # {t('required')}"
-    off: tuple[str, ...] = ()  # dotted prefixes of the sections that are null by default
+    """Return commented YAML with every key, its description and its default. Optional sections are commented out."""
+    lines: list[str] = []
+    disabled_sections: tuple[str, ...] = ()  # dotted prefixes of the sections that are null by default
     for row in keys(kind):
         depth = row.key.count(".")
-        mark = "# " if row.key.startswith(off) and off else ""
-        pad = mark + "  " * depth
+        is_disabled = row.key.startswith(disabled_sections)
+        indent = "  " * depth
+        if is_disabled:
+            indent = "# " + indent
         name = row.key.rpartition(".")[2]
-        lines += ([""] if depth == 0 and lines else []) + [f"{pad}# {t('{doc} ({holds})', t(row.doc), row.holds)}"]
-        if row.section is None or (row.default and not mark):
-            lines.append(f"{pad}{name}: {row.default}".rstrip() + required * row.required)
-        if row.section is not None and row.default == "null" and not mark:
-            off = (*off, row.key + ".")
+        required_note = f"  # {t('required')}" if row.required else ""
+        if depth == 0 and lines:
+            lines.append("")
+        lines.append(f"{indent}# {t('{doc} ({holds})', t(row.doc), row.holds)}")
+        if row.section is None or (row.default and not is_disabled):
+            lines.append(f"{indent}{name}: {row.default}".rstrip() + required_note)
+        if row.section is not None and row.default == "null" and not is_disabled:
+            disabled_sections = (*disabled_sections, row.key + ".")
             lines.append(f"# {name}:")
         elif row.section is not None:
-            lines.append(f"{pad}{name}:" + required * row.required)
+            lines.append(f"{indent}{name}:" + required_note)
     return "\n".join(lines) + "\n"
 
 
 def section_of(kind: type[BaseModel], name: str | int) -> type[BaseModel] | None:
-    """The model of a field that is a section (possibly optional), or None."""
+    """Return the class of a field that is a section (possibly optional), or None."""
     field = kind.model_fields.get(str(name))
-    return None if field is None else _section(field.annotation)
+    if field is None:
+        return None
+    return _section(field.annotation)
 
 
 def sections_of(kind: type[BaseModel], name: str) -> type[BaseModel] | None:
-    """The model of the values of a field that holds several sections by name, or None."""
+    """Return the value class of a field that maps names to sections, or None."""
     field = kind.model_fields.get(name)
-    annotation = None if field is None else field.annotation
-    return _section(get_args(annotation)[1]) if get_origin(annotation) is dict else None
+    if field is None or get_origin(field.annotation) is not dict:
+        return None
+    return _section(get_args(field.annotation)[1])
 
 
 def walk(kind: type[BaseModel], location: Sequence[str | int]) -> tuple[str | int, ...]:
-    """A pydantic error location without the names of union members: only keys and list positions."""
+    """Reduce a pydantic error location to keys and list indices, dropping the names of union members."""
     key: list[str | int] = []
     current: type[BaseModel] | None = kind
     for part in location:
         if current is None and isinstance(part, str):
             continue
         key.append(part)
-        current = section_of(current, part) if current is not None else None
+        if current is not None:
+            current = section_of(current, part)
     return tuple(key)
 
 
 def optional(kind: type[BaseModel], key: Sequence[str | int]) -> bool:
-    """Whether null is allowed at a key."""
+    """Return whether null is allowed at a key."""
     field = _field(kind, key)
     return field is not None and type(None) in get_args(field.annotation)
 
 
 def counterpart(kind: type[BaseModel], key: Sequence[str | int]) -> ForeignSetting | None:
-    """What is known of a key that the config lacks: it is the name of another tool, or its section is left out. Nothing is guessed."""
+    """Resolve an unknown key that is another tool's name for a setting, or that omits its section. Does not guess."""
     name = str(key[-1]).rpartition(".")[2].replace("-", "_")
-    rows, whole = keys_of(kind), ".".join(map(str, key))
-    known = ForeignSetting(whole, same=True) if whole in rows else translate(whole, rows)
-    if known and known.key:
-        return known
-    depth = min((row.count(".") for row in rows if row.rpartition(".")[2] == name), default=None)
-    exact = [row for row in rows if row.rpartition(".")[2] == name and row.count(".") == depth]
-    return ForeignSetting(exact[0], same=len(exact) == len(key) == 1) if exact else known
+    valid_keys = keys_of(kind)
+    full_key = ".".join(map(str, key))
+    if full_key in valid_keys:
+        return ForeignSetting(full_key, same=True)
+    foreign = translate(full_key, valid_keys)
+    if foreign and foreign.key:
+        return foreign
+    same_name = [valid for valid in valid_keys if valid.rpartition(".")[2] == name]
+    if not same_name:
+        return foreign
+    min_depth = min(valid.count(".") for valid in same_name)
+    shallowest = [valid for valid in same_name if valid.count(".") == min_depth]
+    return ForeignSetting(shallowest[0], same=len(shallowest) == len(key) == 1)
 
 
 def meant(kind: type[BaseModel], key: Sequence[str | int]) -> ForeignSetting | None:
-    """What a wrong key most likely meant: its counterpart, or a typing mistake. None if unknown."""
-    if known := counterpart(kind, key):
-        return known
-    section, name = ".".join(str(part) for part in key[:-1]), str(key[-1]).rpartition(".")[2].replace("-", "_")
-    rows = keys_of(kind)
-    scores = {row: _typing_mistake(name, row.rpartition(".")[2]) for row in rows}
-    best = max(rows, key=lambda row: scores[row] + 0.05 * (row.rpartition(".")[0] == section) - 0.01 * row.count("."))
+    """Suggest the setting that an unknown key most likely means, by equivalence or as a typo. None if there is none."""
+    equivalent = counterpart(kind, key)
+    if equivalent:
+        return equivalent
+    section = ".".join(str(part) for part in key[:-1])
+    name = str(key[-1]).rpartition(".")[2].replace("-", "_")
+    valid_keys = keys_of(kind)
+    scores = {valid: _typing_mistake(name, valid.rpartition(".")[2]) for valid in valid_keys}
+
+    def rank(valid: str) -> float:
+        """Break near ties in favour of the same section and of shallow keys."""
+        section_bonus = 0.05 if valid.rpartition(".")[0] == section else 0.0
+        return scores[valid] + section_bonus - 0.01 * valid.count(".")
+
+    best = max(valid_keys, key=rank)
     if scores[best] >= _SURELY_MEANT:
         return ForeignSetting(best)
-    return next((translate(near, rows) for near in get_close_matches(name, NAMES, 1, 0.9)), None)
+    foreign_names = get_close_matches(name, NAMES, 1, 0.9)
+    if foreign_names:
+        return translate(foreign_names[0], valid_keys)
+    return None
 
 
 @cache
 def keys_of(kind: type[BaseModel]) -> tuple[str, ...]:
-    """The dotted names of all keys."""
+    """Return the dotted names of all keys."""
     return tuple(row.key for row in keys(kind))
 
 
 def closest(word: str, words: Iterable[str]) -> str | None:
-    """The one of `words` that `word` most likely meant, or None."""
-    scored = max(((_similarity(word, other), other) for other in words), default=(0.0, ""), key=lambda pair: pair[0])
-    return scored[1] if scored[0] > _CLOSE_ENOUGH else None
+    """Return the entry of `words` that is most similar to `word`, or None if none is close."""
+    scored = ((_similarity(word, other), other) for other in words)
+    score, best = max(scored, default=(0.0, ""), key=lambda pair: pair[0])
+    return best if score > _CLOSE_ENOUGH else None
 
 
 def as_yaml(value: Any) -> str:
-    """A value as one line of YAML: JSON with plain words left bare and everything that YAML would fold or refuse escaped."""
+    """Format a value as one line of YAML: JSON, with plain words unquoted and characters that YAML alters escaped."""
     if isinstance(value, str) and _BARE.fullmatch(value) and value not in _NOT_TEXT:
         return value
     return _ESCAPED.sub(lambda match: f"\\u{ord(match.group()):04x}", json.dumps(value, ensure_ascii=False))
 
 
 def type_words(annotation: Any) -> str:
-    """A type in a user's words: `int | None` is "whole number or null"."""
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    """Describe a type in plain words: `int | None` is "whole number or null"."""
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Literal:
         return " | ".join(str(choice) for choice in arguments)
     if origin in (Union, types.UnionType):
@@ -174,19 +207,19 @@ def type_words(annotation: Any) -> str:
         return t("mapping of {names} to {values}", *map(type_words, arguments))
     if hasattr(annotation, "__metadata__"):
         return type_words(arguments[0])
-    return (
-        t("section")
-        if _section(annotation)
-        else _WORDS.get(annotation, getattr(annotation, "__name__", str(annotation)))
-    )
+    if _section(annotation):
+        return t("section")
+    return _WORDS.get(annotation, getattr(annotation, "__name__", str(annotation)))
 
 
 def _field(kind: type[BaseModel], key: Sequence[str | int]) -> FieldInfo | None:
     current: type[BaseModel] | None = kind
     field: FieldInfo | None = None
     for part in key:
-        field = None if current is None else current.model_fields.get(str(part))
-        current = None if current is None else section_of(current, part)
+        if current is None:
+            return None
+        field = current.model_fields.get(str(part))
+        current = section_of(current, part)
     return field
 
 
@@ -194,7 +227,7 @@ def _section(annotation: Any) -> type[BaseModel] | None:
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
     if get_origin(annotation) in (Union, types.UnionType):
-        return next((found for found in map(_section, get_args(annotation)) if found), None)
+        return next((section for section in map(_section, get_args(annotation)) if section), None)
     return None
 
 
@@ -206,13 +239,22 @@ def _similarity(wrong: str, right: str) -> float:
         return 0.95
     ratio = SequenceMatcher(None, a, b, autojunk=False).ratio()
     shares_words = set(a.split("_")) < set(b.split("_")) or set(b.split("_")) < set(a.split("_"))
-    starts = min(len(a), len(b)) >= 3 and (a.startswith(b) or b.startswith(a))
-    return max(ratio, 0.8 * (shares_words or starts))
+    is_prefix = min(len(a), len(b)) >= 3 and (a.startswith(b) or b.startswith(a))
+    if shares_words or is_prefix:
+        return max(ratio, 0.8)
+    return ratio
 
 
 def _typing_mistake(wrong: str, right: str) -> float:
-    """How likely a key was mistyped or has a word too many. Stricter than `_similarity`, since a wrong answer is worse than none."""
-    a, b = set(wrong.split("_")), set(right.split("_"))
+    """Score how likely `wrong` is `right` with a typo or an extra word.
+
+    This is stricter than `_similarity`, because a wrong suggestion is worse than none.
+    """
     if sorted(wrong.replace("_", "")) == sorted(right.replace("_", "")):
         return 0.95
-    return max(SequenceMatcher(None, wrong, right, autojunk=False).ratio(), 0.8 * (len(a & b) > 1 and (a < b or b < a)))
+    ratio = SequenceMatcher(None, wrong, right, autojunk=False).ratio()
+    wrong_words = set(wrong.split("_"))
+    right_words = set(right.split("_"))
+    if len(wrong_words & right_words) > 1 and (wrong_words < right_words or right_words < wrong_words):
+        return max(ratio, 0.8)
+    return ratio

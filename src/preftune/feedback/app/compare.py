@@ -140,7 +140,7 @@ class Comparison:
 
     @property
     def about_facts(self) -> str:
-        """A sentence on how often annotators flagged hallucinations. Empty if no answer with documents was annotated."""
+        """A sentence on how often annotators flagged hallucinations. Empty if no RAG answer was annotated."""
         if not self.voted:
             return ""
         question_ids = {question.id for question in self.found.asked}

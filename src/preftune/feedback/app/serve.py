@@ -233,7 +233,7 @@ async def _complete(
     check: Check = iter,
     **options: Any,
 ) -> Response:
-    """Generate the choices for each prompt, and return them at once or as a stream. `options` configure the response."""
+    """Generate the choices for each prompt, and return them at once or streamed. `options` go to the response."""
     if body.model not in models:
         return _unknown_model_response(body.model, models)
     model = models[body.model]

@@ -1,4 +1,4 @@
-"""Talk with a trained model beside the one that it was before. What is better can be kept as a judgement."""
+"""Side-by-side chat with a trained model and the model it started from. Preferences can be saved as annotations."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from preftune.runs.directory import FINAL
 router = APIRouter(prefix="/try")
 
 LONGEST = 20_000
-"""Characters of a message at most."""
+"""Maximum length of a message, in characters."""
 TEMPERATURE = 0.0
-"""That of `preftune compare`: the models say here what they said there."""
+"""Greedy decoding, as in `preftune compare`, so that the models give the same answers here."""
 
 
 class TriedTurn(BaseModel):
-    """What somebody said, as the page remembers it."""
+    """A conversation turn, as the page stores it."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -44,40 +44,45 @@ class TriedTurn(BaseModel):
 
 
 class TriedAnswer(BaseModel):
-    """An answer, as the page remembers it."""
+    """A model's answer, as the page stores it."""
 
     model_config = ConfigDict(extra="forbid")
 
     text: str
     cut: bool = False
     sources: list[str] = []
-    """The documents that stood before the question."""
+    """The documents that passages were retrieved from."""
 
 
-_TURNS, _ANSWERS = TypeAdapter(list[TriedTurn]), TypeAdapter(list[TriedAnswer])
+_TURNS = TypeAdapter(list[TriedTurn])
+_ANSWERS = TypeAdapter(list[TriedAnswer])
 
 
 @dataclass(frozen=True)
 class Talk:
-    """A conversation with both models, which lives in the page alone."""
+    """A conversation with both models. It is stored only in the page's form, not on the server."""
 
     run: str
     turns: list[TriedTurn]
-    """What was said, without the newest answers."""
+    """The history, without the latest answers."""
     answers: list[TriedAnswer]
-    """Of the model before and of the new one; empty where they have not answered yet."""
+    """The latest answers of the old and the new model. Empty until they have answered."""
     system: str
     temperature: float
 
     def asked(self) -> list[dict[str, str]]:
-        """What the models are given."""
-        first = [{"role": "system", "content": self.system}] if self.system.strip() else []
-        return [*first, *(turn.model_dump() for turn in self.turns)]
+        """Return the messages that are sent to the models."""
+        messages = [turn.model_dump() for turn in self.turns]
+        if self.system.strip():
+            messages.insert(0, {"role": "system", "content": self.system})
+        return messages
 
     def after(self, chosen: int) -> Talk:
-        """The same talk, in which one of the answers was given."""
-        said = [TriedTurn(role="assistant", content=self.answers[chosen].text)] if self.answers else []
-        return replace(self, turns=[*self.turns, *said], answers=[])
+        """Return a copy with the answer at index `chosen` appended to the history."""
+        turns = list(self.turns)
+        if self.answers:
+            turns.append(TriedTurn(role="assistant", content=self.answers[chosen].text))
+        return replace(self, turns=turns, answers=[])
 
 
 def talk_of(
@@ -88,7 +93,7 @@ def talk_of(
     system: FormText = "",
     temperature: Annotated[float, Form(ge=0, le=2)] = TEMPERATURE,
 ) -> Talk:
-    """The talk that a form holds. A message goes on from the new model's answer."""
+    """Parse the conversation in a form. A new message continues from the new model's answer."""
     try:
         talk = Talk(run, _TURNS.validate_json(turns), _ANSWERS.validate_json(answers), system, temperature)
     except ValidationError:
@@ -105,7 +110,7 @@ Talked = Annotated[Talk, Depends(talk_of)]
 
 
 def models(request: Request, run: str) -> list[tuple[str, Speaker]]:
-    """The model before the training and the new one, with their names."""
+    """Return the names and backends of the models from before and after training."""
     folder, manifest = choices.run_folder(request.app.state.runs, run)
     if choices.kind_of(folder) != "answers":
         raise UserError("this model scores answers and writes none", where=run)
@@ -116,38 +121,42 @@ def models(request: Request, run: str) -> list[tuple[str, Speaker]]:
 
 @router.get("")
 def begin(request: Request, person: Admin, run: str = "") -> Response:
-    """Write a first message, while the models are loaded; without a run, choose one."""
+    """Show an empty chat and load the models in the meantime. Without a run, show the choice of runs."""
     if not run:
         return show(request, "choose_run.html", person, runs=choices.trained(request.app.state.runs))
-    for _, one in models(request, run):
-        if isinstance(one, LocalModel):
-            one.wake()
+    for _, backend in models(request, run):
+        if isinstance(backend, LocalModel):
+            backend.wake()
     return _page(request, person, Talk(run, [], [], "", TEMPERATURE))
 
 
 @router.post("")
 def say(request: Request, person: Admin, talk: Talked) -> Response:
-    """Show the talk with both answers. A page without script has none yet: then it waits for them."""
-    return _page(request, person, answered(request, talk, [one for _, one in models(request, talk.run)]))
+    """Show the conversation with both answers. Without JavaScript, they are generated here instead of streamed."""
+    backends = [backend for _, backend in models(request, talk.run)]
+    return _page(request, person, answered(request, talk, backends))
 
 
 @router.post("/words")
 def stream(request: Request, person: Admin, talk: Talked) -> Response:
-    """Both answers while they are written."""
-    return written(request, talk, lambda: [one for _, one in models(request, talk.run)])
+    """Stream both answers."""
+    return written(request, talk, lambda: [backend for _, backend in models(request, talk.run)])
 
 
 @router.post("/better")
 def better(request: Request, person: Admin, talk: Talked, chosen: Annotated[int, Form(ge=0, le=1)]) -> Response:
-    """Keep as a judgement which answer is better, and go on from there.
+    """Save the preferred answer as an annotation, and continue the conversation from it.
 
-    Whoever judges here knows the models, so these judgements train models and rank none.
+    The comparison is not blind, so these annotations are used for training but not for ranking models.
     """
     if len(talk.answers) != 2:
         raise HTTPException(422, "The models have not answered yet.")
-    engine, secret = engine_of(request), request.app.state.secret
-    cut = [number for number, one in enumerate(talk.answers) if one.cut]
-    item = Item(talk.asked(), [(one.text or NO_ANSWER, None) for one in talk.answers], {"cut": cut, "known": True})
+    engine = engine_of(request)
+    secret = request.app.state.secret
+    cut = [index for index, answer in enumerate(talk.answers) if answer.cut]
+    item = Item(
+        talk.asked(), [(answer.text or NO_ANSWER, None) for answer in talk.answers], {"cut": cut, "known": True}
+    )
     assignment = add_live_item(engine, person.id, secret, told(item, facts_of(request)))
     letter = "ab"[open_again(engine, person.id, assignment).shown.index(chosen)]
     judge(engine, person.id, assignment, {"choice": letter}, f"{assignment}-{secrets.token_urlsafe(12)}")
@@ -155,11 +164,11 @@ def better(request: Request, person: Admin, talk: Talked, chosen: Annotated[int,
 
 
 def answered(request: Request, talk: Talk, speakers: Sequence[Speaker]) -> Talk:
-    """The talk with the answer of each model, if it has none yet."""
+    """Return the conversation with each model's answer, generating the answers if it has none yet."""
     if talk.answers:
         return talk
-    asked, sources = _told(request, talk)
-    return replace(talk, answers=[_said(reply(one, asked, talk.temperature), sources) for one in speakers])
+    prompt, sources = _told(request, talk)
+    return replace(talk, answers=[_said(reply(backend, prompt, talk.temperature), sources) for backend in speakers])
 
 
 def written(
@@ -168,22 +177,21 @@ def written(
     speakers: Callable[[], Sequence[Speaker]],
     turn: AbstractContextManager[None] | None = None,
 ) -> Response:
-    """The answers while they are written: one JSON object a line, with the number of the model and its answer so far, or why it waits.
+    """Stream the answers as JSON Lines. Each line has a model's index and its answer so far, or what it waits for.
 
-    With a `turn` all of it happens within that, which may refuse it.
+    If `turn` is given, generation runs inside that context manager, which may reject the request.
     """
 
     def lines() -> Iterator[str]:
         try:
             with turn or nullcontext():
-                asked, sources = _told(request, talk)
-                for side, one in enumerate(speakers()):
-                    for given in one.replies(asked, talk.temperature):
-                        line = (
-                            {"waiting": given.doing}
-                            if isinstance(given, Waiting)
-                            else _said(given, sources).model_dump()
-                        )
+                prompt, sources = _told(request, talk)
+                for side, backend in enumerate(speakers()):
+                    for update in backend.replies(prompt, talk.temperature):
+                        if isinstance(update, Waiting):
+                            line = {"waiting": update.doing}
+                        else:
+                            line = _said(update, sources).model_dump()
                         yield json.dumps({"side": side, **line}) + "\n"
         except UserError as error:
             yield json.dumps({"error": str(error)}) + "\n"
@@ -192,23 +200,23 @@ def written(
 
 
 def remembered(talk: Talk) -> dict[str, str]:
-    """What the page keeps of a talk."""
+    """Serialize a conversation into the page's hidden form fields."""
     return {"turns": _TURNS.dump_json(talk.turns).decode(), "answers": _ANSWERS.dump_json(talk.answers).decode()}
 
 
 def _page(request: Request, person: Person, talk: Talk, saved: bool = False) -> Response:
-    names, facts = (
-        [choices.title(request.app.state.runs, name) for name, _ in models(request, talk.run)],
-        facts_of(request),
-    )
-    instead = [sent(facts, _told(request, talk)[0], one.text) if facts else one.text for one in talk.answers]
+    names = [choices.title(request.app.state.runs, name) for name, _ in models(request, talk.run)]
+    facts = facts_of(request)
+    served_texts = [answer.text for answer in talk.answers]
+    if facts:  # show what `preftune serve` would send after its groundedness check
+        served_texts = [sent(facts, _told(request, talk)[0], text) for text in served_texts]
     return show(
         request,
         "try.html",
         person,
         talk=talk,
         names=names,
-        instead=instead,
+        instead=served_texts,
         remembered={"run": talk.run, **remembered(talk)},
         saved=saved,
         longest=LONGEST,
@@ -218,10 +226,12 @@ def _page(request: Request, person: Person, talk: Talk, saved: bool = False) -> 
 
 
 def _told(request: Request, talk: Talk) -> tuple[list[dict[str, str]], list[str]]:
-    """What the models are given, with the facts for the newest question, and the documents that these are from."""
+    """Return the model input, with the passages retrieved for the latest question, and their documents' names."""
     facts = facts_of(request)
-    return facts.tell_plain(talk.asked()) if facts else (talk.asked(), [])
+    if facts:
+        return facts.tell_plain(talk.asked())
+    return talk.asked(), []
 
 
-def _said(given: Reply, sources: list[str]) -> TriedAnswer:
-    return TriedAnswer(text=given.text, cut=given.why == CUT, sources=sources)
+def _said(model_reply: Reply, sources: list[str]) -> TriedAnswer:
+    return TriedAnswer(text=model_reply.text, cut=model_reply.why == CUT, sources=sources)
