@@ -8,7 +8,7 @@ OnError = Literal["auto", "stop", "skip"]
 Precision = Literal["auto", "fp32", "bf16"]
 """The floating-point format of matrix multiplications."""
 SystemTurns = Literal["keep", "join"]
-"""How system turns are handled: join moves their text into the first user turn if the chat template has no such role."""
+"""How system turns are handled: join moves their text into the first user turn if the template has no such role."""
 Form = Literal["gguf", "merged", "adapter"]
 """The format in which a trained model is exported."""
 

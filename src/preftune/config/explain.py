@@ -110,7 +110,7 @@ def _describe(
 def _unknown(kind: type[BaseModel], key: Key, place: SettingPlace) -> _Problem:
     suggestion = meant(kind, key)
     if suggestion is None:
-        fix = _describe_valid_keys(kind, dotted(key[:-1]))
+        fix = _describe_valid_keys(kind, dotted(key[:-1])) or "`preftune config METHOD` prints all keys."
     elif suggestion.key:
         fix = t("Did you mean `{key}`?", suggestion.key)
         if suggestion.note:
@@ -124,14 +124,14 @@ def _unknown(kind: type[BaseModel], key: Key, place: SettingPlace) -> _Problem:
 
 
 def _describe_valid_keys(kind: type[BaseModel], section: str) -> str:
-    """List the keys of a section, or point to `preftune config` if there are many."""
+    """List the keys of a section, or return an empty string if there are too many."""
     siblings = []
     for row in keys(kind):
         parent, _, name = row.key.rpartition(".")
         if parent == section:
             siblings.append(name)
     if len(siblings) > 12:
-        return "`preftune config METHOD` prints all keys."
+        return ""
     names = ", ".join(siblings) or t("none")
     if section:
         return t("The keys of `{section}` are {names}.", section, names)
@@ -167,7 +167,10 @@ def _complaint(kind: type[BaseModel], key: Key, details: Sequence[ErrorDetails])
     if error["type"] in _BOUND:
         what, bound = _BOUND[error["type"]]
         return t(what, name, context[bound], given_words(given)), ""
-    choices = [choice for detail in details if detail["type"] == "literal_error" for choice in _choices(detail)]
+    choices = []
+    for detail in details:
+        if detail["type"] == "literal_error":
+            choices += _choices(detail)
     expected: list[str] = [t(_EXPECTED[detail["type"]]) for detail in details if detail["type"] in _EXPECTED]
     section = section_of(kind, key[0]) if len(key) == 1 else None
     if error["type"] == "model_type" and section is not None and getattr(section, "shorthand", None):
@@ -176,8 +179,10 @@ def _complaint(kind: type[BaseModel], key: Key, details: Sequence[ErrorDetails])
         return t("`{name}` must not be empty", name), ""
     if not choices and not expected:
         return _describe_other_error(key, error), ""
-    if choices:
-        expected.insert(0, t("one of {choices}", ", ".join(choices)) if len(choices) > 1 else choices[0])
+    if len(choices) > 1:
+        expected.insert(0, t("one of {choices}", ", ".join(choices)))
+    elif choices:
+        expected.insert(0, choices[0])
     if optional(kind, key):
         expected.append("null")
     near = closest(given, choices) if isinstance(given, str) else None

@@ -111,5 +111,8 @@ def _first(wanted: str, keys: Iterable[str], section: str) -> str:
     """Return the key that equals or ends with `wanted`, preferring one in `section`. Empty if there is none."""
     if not wanted:
         return ""
-    matches = [key for key in keys if key == wanted or ("." in wanted and key.endswith(f".{wanted}"))]
+    if "." in wanted:
+        matches = [key for key in keys if key == wanted or key.endswith(f".{wanted}")]
+    else:
+        matches = [key for key in keys if key == wanted]
     return min(matches, key=lambda key: (key.rpartition(".")[0] != section, key.count(".")), default="")

@@ -1,4 +1,4 @@
-"""The principles file of Constitutional AI: the prompts with which a model critiques, revises and compares responses."""
+"""The principles file of Constitutional AI: prompts to critique, revise and compare responses."""
 
 from __future__ import annotations
 

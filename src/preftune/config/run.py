@@ -425,10 +425,8 @@ class RunConfig(Section):
         """Advice on what to change after running out of memory."""
         less = t("Run the same command again with tokens_per_microbatch below {tokens}.", self.tokens_per_microbatch)
         return less + t(
-            (
-                " Its least value is max_length: if that is too much, start a new run with a lower max_length, or "
-                "gradient_checkpointing=true."
-            )
+            " Its least value is max_length: if that is too much, start a new run with a lower max_length, or "
+            "gradient_checkpointing=true."
         )
 
     @property
@@ -537,8 +535,8 @@ class RunConfig(Section):
             "max_length" if self.changed("max_length") else "tokens_per_microbatch",
             t(
                 (
-                    "`tokens_per_microbatch` ({tokens}) must be at least `max_length` ({most}), or the longest record does "
-                    "not fit"
+                    "`tokens_per_microbatch` ({tokens}) must be at least `max_length` ({most}), or the longest "
+                    "record does not fit"
                 ),
                 self.tokens_per_microbatch,
                 self.max_length,

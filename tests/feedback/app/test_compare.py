@@ -264,8 +264,8 @@ def test_answers_are_searched_and_filtered(client: Client, runs: Path) -> None: 
 def test_what_answers_invent_is_counted_and_named(client: Client, runs: Path) -> None:  # noqa: F811
     made(runs, lambda n: f"new answer {n}", 10, invented={f"r{n}": [[], ["refund"] if n < 3 else []] for n in range(10)})
     page = client("viewer").get("/compare?run=mine").text
-    assert page.count("Stands nowhere in your data: refund") == 3
-    assert re.search(r"stand nowhere in your data<small>.*?</small></td>\s*<td[^>]*>0%</td><td[^>]*>30%</td>", page)
+    assert page.count("Not found in your data: refund") == 3
+    assert re.search(r"not found in your data<small>.*?</small></td>\s*<td[^>]*>0%</td><td[^>]*>30%</td>", page)
 
 
 def test_only_administrators_start_and_no_run_outside_is_named(client: Client, runs: Path) -> None:  # noqa: F811

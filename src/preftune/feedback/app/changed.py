@@ -18,7 +18,7 @@ def changed(text: str, before: str | None) -> Markup:
     if before in (None, "", text):
         return markdown(text)
     old_lines = set(map(_words, markdown(before).splitlines()))
-    lines = []
+    lines: list[str] = []
     for line in markdown(text).splitlines():
         if _words(line) in old_lines:
             lines.append(line)

@@ -583,7 +583,7 @@ def warnings(found: SideBySide) -> list[tuple[str, float, float]]:
     if hallucinations:
         old = _mean([bool(claims[0]) for claims in hallucinations])
         new = _mean([bool(claims[1]) for claims in hallucinations])
-        rows.append(("Numbers, names or promises that stand nowhere in your data", old, new))
+        rows.append(("Numbers, names or promises not found in your data", old, new))
     return rows
 
 

@@ -72,9 +72,10 @@ def let_in(
             invitations.append(invitation)
     try:
         network.switch(on == "yes")
-        note(
-            request, person, "let people in the network judge" if on == "yes" else "let nobody in the network judge", {}
-        )
+        if on == "yes":
+            note(request, person, "let people in the network judge", {})
+        else:
+            note(request, person, "let nobody in the network judge", {})
     except UserError as error:
         return _people(request, person, 400, invitations=invitations, network=NetworkState(False, (), error))
     return _people(request, person, invitations=invitations)

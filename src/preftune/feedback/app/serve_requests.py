@@ -90,10 +90,13 @@ class AnswerRequest(BaseModel):
             "repetition_penalty": self.repetition_penalty,
             "max_new_tokens": longest,
         }
+        stop = self.stop or []
+        if isinstance(self.stop, str):
+            stop = [self.stop]
         return {name: value for name, value in chosen.items() if value is not None} | {
             "temperature": 1.0 if self.temperature is None else self.temperature,
             "top_k": max(0, self.top_k or 0),  # vLLM's -1 is off
-            "stop": [self.stop] if isinstance(self.stop, str) else self.stop or [],
+            "stop": stop,
             "seed": secrets.randbelow(2**31) if self.seed is None else self.seed % 2**63,
         }
 

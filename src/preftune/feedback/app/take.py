@@ -77,9 +77,13 @@ def _team(request: Request, run: str) -> dict[str, Any]:
     page = team_page(engine_of(request))
     if page is None:
         return {"team": None}
-    address, opens = outside(request, f"/team/{page.token}", network_state(request))
-    other = choices.title(request.app.state.runs, page.run) if page.run != run else ""
-    return {"team": {"address": address, "opens": opens, "code": code_of(address) if opens else None, "other": other}}
+    address, is_reachable = outside(request, f"/team/{page.token}", network_state(request))
+    team = {"address": address, "opens": is_reachable, "code": None, "other": ""}
+    if is_reachable:
+        team["code"] = code_of(address)
+    if page.run != run:
+        team["other"] = choices.title(request.app.state.runs, page.run)
+    return {"team": team}
 
 
 @router.get("/model.zip")

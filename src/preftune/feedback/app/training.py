@@ -289,7 +289,9 @@ def _page(request: Request, person: Any, asked: Wish, mistake: str = "") -> Resp
         asked = replace(asked, model="other", other=asked.model)
     asked = replace(asked, title=asked.title or _free_title(jobs), method=chosen.name)
     asked = replace(asked, model=asked.model or _beforehand(request, last, offers) or offered[0])
-    annotators = {vote.annotator for record in chosen.records for vote in record.comparisons if vote.annotator}
+    annotators: set[str] = set()
+    for record in chosen.records:
+        annotators.update(vote.annotator for vote in record.comparisons if vote.annotator)
     return show(
         request,
         "train.html",
@@ -332,7 +334,8 @@ def _suggested(engine: Engine, asked: Wish) -> list[Suggestion]:
 
 @lru_cache(maxsize=4)
 def _suggestions(engine: Engine, own_answers: bool, changes: Hashable) -> list[Suggestion]:
-    guided = [task for task in all_tasks(engine) if task.removed is None and task.judgements and task.guideline.strip()]
+    annotated = [task for task in all_tasks(engine) if task.removed is None and task.judgements]
+    guided = [task for task in annotated if task.guideline.strip()]
     guideline = ""
     if guided:
         guideline = max(guided, key=lambda task: task.judgements).guideline.strip()
@@ -404,7 +407,9 @@ def _estimate(request: Request, options: Sequence[Suggestion], asked: Wish) -> R
             return RunEstimate(later=True)
         for offer in _offers(request, chosen, asked):
             if offer.model.name == asked.model and not offer.here:  # measuring would download the model
-                return RunEstimate(later=True) if asked.values or asked.lines else offer.takes
+                if asked.values or asked.lines:
+                    return RunEstimate(later=True)
+                return offer.takes
         training, _ = split(chosen.records, project_split_rule(request.app.state.engine))
         return estimates.of([method, *settings], training)
     except UserError as error:

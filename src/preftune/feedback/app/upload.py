@@ -218,9 +218,14 @@ def _look(request: Request, person: Person, upload: Upload, error: UserError | N
     kind, possible = _kind(content, choices, into)
     seen = {"reading": _of_reading(choices), "chosen": choices.get("kind"), "kind": kind, "read_as": content.read_as}
     upload.choose({**choices, "seen": seen})
-    items, too_few = ([], 0) if kind in ("", IMPORT) else content.items(kind)
+    items: list[Item] = []
+    too_few = 0
+    if kind not in ("", IMPORT):
+        items, too_few = content.items(kind)
     items, equal = without_equal(items, kind)
-    existing_task = task_with(engine, items[:LOOKED_AT], kind) if into is None and items else None
+    existing_task = None
+    if into is None and items:
+        existing_task = task_with(engine, items[:LOOKED_AT], kind)
     if kind == IMPORT:
         count = len(content.judged)
         example: Item | None = content.judged[0].item
