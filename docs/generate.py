@@ -66,12 +66,17 @@ def configuration_page() -> str:
     shown = _Shown()
     parts = [_INTRODUCTION, "## All runs\n\n" + _table(shown.new(keys(RunConfig)))]
     sampling = {*map(_bare, keys(RoundsConfig))} & {*map(_bare, keys(OnlineConfig))}
-    parts.append("## Methods that sample\n\n" + _SAMPLING + _table(shown.new(row for row in keys(OnlineConfig) if _bare(row) in sampling)))
+    parts.append(
+        "## Methods that sample\n\n"
+        + _SAMPLING
+        + _table(shown.new(row for row in keys(OnlineConfig) if _bare(row) in sampling))
+    )
     for config in dict.fromkeys(method.config_base for method in METHODS.values()):
         methods = {name: method for name, method in METHODS.items() if _listed_under(method) is config}
         rows = shown.new(row for row in keys(config) if row.key.partition(".")[0] not in RunConfig.model_fields)
         parts.append(
-            f"## {config.title}\n\n" + "\n".join([*([_table(rows)] if rows else []), *([_table_of_methods(methods)] if methods else [])])
+            f"## {config.title}\n\n"
+            + "\n".join([*([_table(rows)] if rows else []), *([_table_of_methods(methods)] if methods else [])])
         )
     parts.append("## Commands\n\n" + "\n".join(f"- `preftune {name}`: {help}" for name, help in commands()) + "\n")
     return "\n".join(parts)
@@ -109,8 +114,12 @@ def method_facts(name: str) -> str:
         metric, way = method.loss.best_metric
         pair = method.loss.select_responses(_pair(), method.options())
         first = method.loss.first_loss([pair], method.options()) if isinstance(pair, TokenizedRecord) else None
-        facts += [] if first is None else [f"First loss with pairs: {first:.6f}, if the starting model is the reference."]
-        facts += [f"The best checkpoint is the one with the {'lowest' if way == 'min' else 'highest'} held-out `{metric}`."]
+        facts += (
+            [] if first is None else [f"First loss with pairs: {first:.6f}, if the starting model is the reference."]
+        )
+        facts += [
+            f"The best checkpoint is the one with the {'lowest' if way == 'min' else 'highest'} held-out `{metric}`."
+        ]
     facts += [f"Defaults: {defaults}."] if (defaults := _defaults(method)) else []
     facts += [f"Paper: {paper_link(method.paper)}."] if method.paper else []
     facts += [f"Other names: {', '.join(f'`{other}`' for other in method.aliases)}."] if method.aliases else []
@@ -120,7 +129,9 @@ def method_facts(name: str) -> str:
 def _pair() -> TokenizedRecord:
     """A record with two responses, the first one preferred."""
     token = np.zeros(1, dtype=np.int64)
-    return TokenizedRecord("", "", token, (token, token), (True, True), np.array([1.0, 0.0]), np.array([[0.0, 1.0], [0.0, 0.0]]))
+    return TokenizedRecord(
+        "", "", token, (token, token), (True, True), np.array([1.0, 0.0]), np.array([[0.0, 1.0], [0.0, 0.0]])
+    )
 
 
 def filled(page: str) -> str:
@@ -160,7 +171,9 @@ class _Shown:
         kept: list[SettingRow] = []
         repeated: tuple[str, ...] = ()
         for row in rows:
-            inside = tuple(replace(one, key=one.key[len(row.key) :]) for one in rows if one.key.startswith(f"{row.key}."))
+            inside = tuple(
+                replace(one, key=one.key[len(row.key) :]) for one in rows if one.key.startswith(f"{row.key}.")
+            )
             if row.key.startswith(repeated):
                 continue
             if inside and self.sections.setdefault(inside, row.key) != row.key:
@@ -199,7 +212,9 @@ def _dotted(defaults: dict[str, Any]) -> set[str]:
 
 
 def _table(rows: Iterable[SettingRow]) -> str:
-    return "\n".join(["| key | type | default | what it does |", "| --- | --- | --- | --- |", *map(_cells, rows)]) + "\n"
+    return (
+        "\n".join(["| key | type | default | what it does |", "| --- | --- | --- | --- |", *map(_cells, rows)]) + "\n"
+    )
 
 
 def _cells(row: SettingRow) -> str:

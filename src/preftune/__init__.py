@@ -82,7 +82,9 @@ _MODULES = {
 }
 
 
-sys.meta_path.insert(0, Earlier())  # first, as Python also finds what is in a moved package by the package's folder, as another module
+sys.meta_path.insert(
+    0, Earlier()
+)  # first, as Python also finds what is in a moved package by the package's folder, as another module
 
 
 def __getattr__(name: str) -> Any:

@@ -44,9 +44,7 @@ def test_one_line_says_what_is_missing(words: str, capfd: pytest.CaptureFixture[
 
 
 def test_pytorch_is_not_loaded_for_it(folder: Path) -> None:
-    code = (
-        f"import sys\nfrom preftune.cli.main import run\nfor words in {list(MISTAKES)!r}: run(words.split())\nprint('torch' in sys.modules)"
-    )
+    code = f"import sys\nfrom preftune.cli.main import run\nfor words in {list(MISTAKES)!r}: run(words.split())\nprint('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=folder)
     assert done.stdout.splitlines()[-1] == "False", done.stderr
 

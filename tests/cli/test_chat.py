@@ -37,7 +37,11 @@ def test_each_line_is_answered_and_an_empty_line_forgets(
     monkeypatch.setattr("sys.stdin", io.StringIO("one\ntwo\n\nthree\n"))
     assert chat.chat([str(tiny.save(tmp_path / "m"))], Sampling()) == 0
     assert seen == [["one"], ["one", "reply 1", "two"], ["three"]]
-    assert [line for line in capsys.readouterr().out.splitlines() if line.startswith("reply")] == ["reply 1", "reply 2", "reply 3"]
+    assert [line for line in capsys.readouterr().out.splitlines() if line.startswith("reply")] == [
+        "reply 1",
+        "reply 2",
+        "reply 3",
+    ]
     monkeypatch.setattr("sys.stdin", io.StringIO("one\n\ntwo\n"))
     assert chat.chat([str(tmp_path / "m")], Sampling(), system="Be kind.") == 0
     assert seen[3:] == [["Be kind.", "one"], ["Be kind.", "two"]], "each conversation begins with the system turn"
@@ -49,7 +53,12 @@ def test_with_facts_it_says_what_they_say_and_names_the_document(
     def fake(model, tokenizer, turns, sampling, seed, write):
         write("Yes")
         assert "30 days" in turns[0].content
-        return TalkAnswer("Yes, within 30 days." if "boots" in turns[-1].content else "Of course!", cut=False, prompt_tokens=1, tokens=1)
+        return TalkAnswer(
+            "Yes, within 30 days." if "boots" in turns[-1].content else "Of course!",
+            cut=False,
+            prompt_tokens=1,
+            tokens=1,
+        )
 
     monkeypatch.setattr(chat, "answer", fake)
     monkeypatch.setattr("sys.stdin", io.StringIO("Can I return boots?\nDo you sell red tents?\n"))
@@ -85,9 +94,13 @@ def test_what_is_shown_piece_by_piece_is_the_answer(temperature: float) -> None:
     model, tokenizer = LanguageModel(tiny.model(scale=2.0)), ChatTokenizer(tiny.tokenizer())
     pieces: list[str] = []
     turns = (Message("user", "Say it."),)
-    answers = [answer(model, tokenizer, turns, Sampling(24, temperature), seed, pieces.append).text for seed in range(5)]
+    answers = [
+        answer(model, tokenizer, turns, Sampling(24, temperature), seed, pieces.append).text for seed in range(5)
+    ]
     assert "".join(pieces) == "".join(answers) and len(pieces) > 20
-    assert all("\N{REPLACEMENT CHARACTER}" not in piece for piece in pieces[:-1]) or "\N{REPLACEMENT CHARACTER}" in "".join(answers)
+    assert all(
+        "\N{REPLACEMENT CHARACTER}" not in piece for piece in pieces[:-1]
+    ) or "\N{REPLACEMENT CHARACTER}" in "".join(answers)
 
 
 @pytest.mark.parametrize("kind", ["lfm2", "qwen3_next"])

@@ -26,16 +26,26 @@ def _terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_help_is_translated() -> None:
     """Names such as DPO have no other."""
-    assert [text for text in helps() if not CHINESE.search(said := spoken(text)) and re.search("[a-z] [a-z]", said)] == []
+    assert [
+        text for text in helps() if not CHINESE.search(said := spoken(text)) and re.search("[a-z] [a-z]", said)
+    ] == []
 
 
-def test_an_error_on_the_terminal_names_place_mistake_and_fix(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_on_the_terminal_names_place_mistake_and_fix(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     words = ["train", "dpo", "model=smollm2", "data=sample:hh_pairs", "output=out", "learning_rat=1"]
     assert main.run(words) == 2
-    assert capsys.readouterr().err == "preftune: 设置 'learning_rat=1': 没有 `learning_rat` 这个配置项。是不是想写 `lr`？\n"
+    assert (
+        capsys.readouterr().err
+        == "preftune: 设置 'learning_rat=1': 没有 `learning_rat` 这个配置项。是不是想写 `lr`？\n"
+    )
     monkeypatch.setenv("LANG", "de_DE.UTF-8")
     assert main.run(words) == 2
-    assert capsys.readouterr().err == "preftune: override 'learning_rat=1': unknown key `learning_rat`. Did you mean `lr`?\n"
+    assert (
+        capsys.readouterr().err
+        == "preftune: override 'learning_rat=1': unknown key `learning_rat`. Did you mean `lr`?\n"
+    )
 
 
 def test_a_table_is_described(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -54,7 +64,12 @@ def test_a_config_file_is_explained_and_loads(capsys: pytest.CaptureFixture[str]
     assert main.run(["config", "dpo"]) == 0
     text = capsys.readouterr().out
     assert "训练" in text and re.findall(r"(?:\b[a-z]+ ){2,}[a-z]+", re.sub("`[^`]*`", "", text)) == []
-    values = {"model:  # 必填": "model: m", "data:  # 必填": "data:", "path:  # 必填": "path: d.jsonl", "output:  # 必填": "output: o"}
+    values = {
+        "model:  # 必填": "model: m",
+        "data:  # 必填": "data:",
+        "path:  # 必填": "path: d.jsonl",
+        "output:  # 必填": "output: o",
+    }
     for empty, given in values.items():
         text = text.replace(empty, given, 1)
     (tmp_path / "dpo.yaml").write_text(text, encoding="utf-8")
@@ -91,10 +106,23 @@ def test_results_are_chinese(capsys: pytest.CaptureFixture[str], tmp_path: Path)
         ["plan", *run],
         ["train", *run],
         ["evaluate", str(tmp_path / "run" / "final"), str(pairs), "--reference", model, "--eval-fraction", "0.25"],
-        ["compare", model, str(tmp_path / "run" / "final"), "--prompts", str(pairs), "--judge", "length", "--max-new-tokens", "3",
-         "--output", str(tmp_path / "compared")],
+        [
+            "compare",
+            model,
+            str(tmp_path / "run" / "final"),
+            "--prompts",
+            str(pairs),
+            "--judge",
+            "length",
+            "--max-new-tokens",
+            "3",
+            "--output",
+            str(tmp_path / "compared"),
+        ],
         ["runs", "list", "--runs", str(tmp_path)],
-    ):  # fmt: skip
+    ):
         assert main.run(words) == 0
         said = "".join(capsys.readouterr())
-        assert CHINESE.search(said) and re.findall(r"(?:\b[A-Za-z]+ ){2,}[a-z]+\b", said.replace(str(tmp_path), "")) == [], words
+        assert (
+            CHINESE.search(said) and re.findall(r"(?:\b[A-Za-z]+ ){2,}[a-z]+\b", said.replace(str(tmp_path), "")) == []
+        ), words

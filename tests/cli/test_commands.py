@@ -51,11 +51,17 @@ def given(words: list[str]) -> dict[str, Any]:
         (["m", "a", "as_judge=true"], {"model": "m", "files": ["a"], "as_judge": True}),
         (["m", "a", "--as-judge=false"], {"model": "m", "files": ["a"]}),
         (["m", "a", "--as_judge", "stop=[x, y]"], {"model": "m", "files": ["a"], "as_judge": True, "stop": ["x", "y"]}),
-        (["m", "a", "--stop", "n=1", "--stop", "--top_p", "b"], {"model": "m", "files": ["a", "b"], "stop": ["n=1", "--top_p"]}),
-        (["m", "n=9", "lr=1.jsonl", "runs/n=3/final"], {"model": "m", "files": ["n=9", "lr=1.jsonl", "runs/n=3/final"]}),
+        (
+            ["m", "a", "--stop", "n=1", "--stop", "--top_p", "b"],
+            {"model": "m", "files": ["a", "b"], "stop": ["n=1", "--top_p"]},
+        ),
+        (
+            ["m", "n=9", "lr=1.jsonl", "runs/n=3/final"],
+            {"model": "m", "files": ["n=9", "lr=1.jsonl", "runs/n=3/final"]},
+        ),
         (["m", "--", "n=4", "--x"], {"model": "m", "files": ["n=4", "--x"]}),
     ],
-)  # fmt: skip
+)
 def test_settings_and_flags_say_the_same(
     words: list[str], expected: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

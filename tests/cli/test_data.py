@@ -102,7 +102,9 @@ def test_convert_says_what_it_leaves_out_and_loses(shared_data: Path, tmp_path: 
 def test_convert_keeps_a_file_that_is_there(tmp_path: Path) -> None:
     out = tmp_path / "out.jsonl"
     out.write_text("mine")
-    assert "already exists" in fails("convert", "sample:hh_pairs", str(out), "--to", "trl") and out.read_text() == "mine"
+    assert (
+        "already exists" in fails("convert", "sample:hh_pairs", str(out), "--to", "trl") and out.read_text() == "mine"
+    )
     run("convert", "sample:hh_pairs", str(out), "--to", "trl", "--overwrite", "--limit", "5")
     assert read(out).rows == 5
 
@@ -119,14 +121,20 @@ def test_looking_at_data_needs_no_torch() -> None:
         "import sys; from preftune.cli.data import app; app(['show', 'sample:kwise'], standalone_mode=False);"
         "sys.exit(bool({'torch', 'transformers', 'datasets', 'pandas'} & set(sys.modules)))"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env={**os.environ, "COLUMNS": "100"})
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, env={**os.environ, "COLUMNS": "100"}
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "376 with a better response" in done.stdout
 
 
 @pytest.mark.parametrize("answered", [2, 1])
-def test_rated_answers_of_several_models_become_pairs_also_if_a_prompt_has_only_one(answered: int, tmp_path: Path) -> None:
-    said = [("Hi", "Hello", "a", 2), ("Hi", "What?", "b", 1), ("Bye", "See you", "a", 3), ("Bye", "Go", "b", 1)][: answered + 2]
+def test_rated_answers_of_several_models_become_pairs_also_if_a_prompt_has_only_one(
+    answered: int, tmp_path: Path
+) -> None:
+    said = [("Hi", "Hello", "a", 2), ("Hi", "What?", "b", 1), ("Bye", "See you", "a", 3), ("Bye", "Go", "b", 1)][
+        : answered + 2
+    ]
     file, out = tmp_path / "rated.jsonl", tmp_path / "out.jsonl"
     keys = ("prompt", "response", "model", "score")
     file.write_text("".join(json.dumps(dict(zip(keys, row, strict=True))) + "\n" for row in said))

@@ -55,7 +55,9 @@ def evaluated(place, capsys, *words, data="pairs.jsonl"):
 
 def test_figures_are_those_of_fp32_whatever_the_machine_computes_fastest(place, capsys):
     _, report, _, _ = evaluated(place, capsys, str(place / "policy"), "--reference", str(place / "start"))
-    _, exact, _, _ = evaluated(place, capsys, str(place / "policy"), "--reference", str(place / "start"), "--precision", "fp32")
+    _, exact, _, _ = evaluated(
+        place, capsys, str(place / "policy"), "--reference", str(place / "start"), "--precision", "fp32"
+    )
     assert report["request"]["precision"] == "fp32" and report["figures"] == exact["figures"]
 
 
@@ -77,7 +79,9 @@ def test_a_reward_model_s_figures_equal_plain_transformers(place, capsys):
     tokenizer = AutoTokenizer.from_pretrained(place / "reward")
     score = lambda text: model(**tokenizer(text, return_tensors="pt", add_special_tokens=False)).logits.item()
     with torch.no_grad():
-        margins = np.array([score(prompt + better) - score(prompt + worse) for prompt, better, worse in texts(place / "pairs.jsonl")])
+        margins = np.array(
+            [score(prompt + better) - score(prompt + worse) for prompt, better, worse in texts(place / "pairs.jsonl")]
+        )
     found = values(report)
     assert code == 0 and report["kind"] == "reward"
     assert found["accuracy"] == pytest.approx((margins > 0).mean())
@@ -112,15 +116,22 @@ def test_a_policy_s_figures_equal_plain_transformers(place, capsys):
     assert found["perplexity"] == pytest.approx(math.exp(-grid[0, :, 0].sum() / tokens[:, 0].sum()), rel=1e-4)
     assert found["reference_perplexity"] == pytest.approx(math.exp(-grid[1, :, 0].sum() / tokens[:, 0].sum()), rel=1e-4)
     assert found["best_length"] == pytest.approx(tokens[:, 0].mean())
-    assert set(report["models"]) == {str(place / "policy"), str(place / "start")} and len(set(report["models"].values())) == 2
+    assert (
+        set(report["models"]) == {str(place / "policy"), str(place / "start")}
+        and len(set(report["models"].values())) == 2
+    )
 
 
 def test_the_file_names_what_was_evaluated_and_holds_no_nan(place, capsys):
     _, report, _, _ = evaluated(place, capsys, str(place / "reward"), "--limit", "1")
     raw = (place / "pairs.jsonl").read_bytes()
-    assert report["data"]["sha256"] == hashlib.sha256(raw + f"|{len(raw)}|".encode()).hexdigest()  # as in a run's run.json
+    assert (
+        report["data"]["sha256"] == hashlib.sha256(raw + f"|{len(raw)}|".encode()).hexdigest()
+    )  # as in a run's run.json
     assert len(report["models"][str(place / "reward")]) == 64
-    assert all(one["low"] is None for one in report["figures"] if one["key"] == "margin_mean")  # one prompt: no interval
+    assert all(
+        one["low"] is None for one in report["figures"] if one["key"] == "margin_mean"
+    )  # one prompt: no interval
     assert report["data"]["rows"] == report["data"]["kept"] == 1
     assert "NaN" not in (place / "out.json").read_text() and "Infinity" not in (place / "out.json").read_text()
 
@@ -143,7 +154,10 @@ def test_records_without_a_pair_count_for_a_policy_s_perplexity_alone(place, cap
     turns = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "hello"}]
     kwise = [
         json.dumps(
-            {"prompt": r["prompt"], "responses": [{"text": r[k][0]["content"], "rank": n} for n, k in enumerate(("chosen", "rejected"), 1)]}
+            {
+                "prompt": r["prompt"],
+                "responses": [{"text": r[k][0]["content"], "rank": n} for n, k in enumerate(("chosen", "rejected"), 1)],
+            }
         )
         for r in map(json.loads, rows)
     ]
@@ -159,13 +173,22 @@ def test_records_without_a_pair_count_for_a_policy_s_perplexity_alone(place, cap
 
 def test_a_value_that_is_not_finite_drops_its_record_and_is_counted(place, capsys, monkeypatch):
     real = held_out.response_values
-    monkeypatch.setattr(held_out, "response_values", lambda *a: [v * math.nan if n == 2 else v for n, v in enumerate(real(*a))])
+    monkeypatch.setattr(
+        held_out, "response_values", lambda *a: [v * math.nan if n == 2 else v for n, v in enumerate(real(*a))]
+    )
     code, report, shown, _ = evaluated(place, capsys, str(place / "reward"))
-    assert code == 0 and report["data"]["dropped"] == {"not_finite": 1} and report["data"]["kept"] == 11 and "pairs.jsonl:3" in shown
+    assert (
+        code == 0
+        and report["data"]["dropped"] == {"not_finite": 1}
+        and report["data"]["kept"] == 11
+        and "pairs.jsonl:3" in shown
+    )
 
 
 def test_the_result_does_not_depend_on_the_micro_batch(place, capsys):
-    one, two = (values(evaluated(place, capsys, str(place / "reward"), "--tokens-per-microbatch", n)[1]) for n in ("32", "4096"))
+    one, two = (
+        values(evaluated(place, capsys, str(place / "reward"), "--tokens-per-microbatch", n)[1]) for n in ("32", "4096")
+    )
     defined = {key for key, value in one.items() if value is not None}
     assert defined == {key for key, value in two.items() if value is not None} and len(defined) > 8
     assert {key: one[key] for key in defined} == pytest.approx({key: two[key] for key in defined}, rel=1e-3, abs=1e-4)
@@ -197,7 +220,9 @@ def test_a_mistake_is_one_line_and_exit_code_2(place, capsys, monkeypatch, words
 
 def test_a_reference_with_another_vocabulary_is_refused(place, capsys):
     tiny.save_with_other_tokens(place / "other")
-    assert run(["evaluate", str(place / "policy"), str(place / "pairs.jsonl"), "--reference", str(place / "other")]) == 2
+    assert (
+        run(["evaluate", str(place / "policy"), str(place / "pairs.jsonl"), "--reference", str(place / "other")]) == 2
+    )
     assert "the reference model has another tokenizer" in capsys.readouterr().err
 
 

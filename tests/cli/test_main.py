@@ -102,7 +102,10 @@ def test_words_are_told_apart(words: list[str], expected: tuple[str, str | None,
         (["dpo", "sft"], "there are two methods: dpo and sft"),
         (["a.yaml", "b.yml"], "there are two config files: a.yaml and b.yml"),
         ([], "the method is missing"),
-        (["none.yaml"], "none.yaml: the method is missing. Give one (`preftune methods` lists them), or write `use: METHOD` in none.yaml."),
+        (
+            ["none.yaml"],
+            "none.yaml: the method is missing. Give one (`preftune methods` lists them), or write `use: METHOD` in none.yaml.",
+        ),
         (["sft", "c.yaml"], "c.yaml: the config has `use: dpo`, but the command has sft"),
         (["absent.yaml"], "absent.yaml: there is no such file"),
     ],
@@ -115,12 +118,17 @@ def test_words_that_contradict(words: list[str], line: str) -> None:
     assert str(caught.value).startswith(line)
 
 
-def test_train_hands_over_the_resolved_config_and_a_signal_gives_the_exit_code(fake: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_train_hands_over_the_resolved_config_and_a_signal_gives_the_exit_code(
+    fake: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
     calls = fake("preftune.training.prepared", "train", Stopped(signal.SIGINT, "Step 3 is saved"))
     Path("c.yaml").write_text("use: pairs\nmodel: owner/m\ndata: owner/d\noutput: o\nmethod:\n  beta: 0.5\n")
     assert cli.run(["train", "c.yaml", "seed=7"]) == 130
     first, last = capsys.readouterr().err.splitlines()
-    assert (first, last) == ("pairs: owner/m learns from owner/d. Output: o", "Step 3 is saved. Run the same command again to continue.")
+    assert (first, last) == (
+        "pairs: owner/m learns from owner/d. Output: o",
+        "Step 3 is saved. Run the same command again to continue.",
+    )
     ((name, config, _console),) = calls
     assert (name, config.use, config.seed, config.method.beta, config.lr) == ("pairs", "pairs", 7, 0.5, 5e-7)
 
@@ -148,13 +156,19 @@ def test_the_other_commands_reach_their_rooms(fake: Any, capsys: pytest.CaptureF
     [
         (UserError("bad row", where="a.jsonl:3", fix="Mend it."), 2, "a.jsonl:3: bad row. Mend it."),
         (NonFiniteError("4 steps gave\nnon-finite numbers"), 3, "4 steps gave non-finite numbers"),
-        (PermissionError(errno.EACCES, "Permission denied", "/o/run.json"), 2, "/o/run.json: Permission denied. Check its permissions."),
+        (
+            PermissionError(errno.EACCES, "Permission denied", "/o/run.json"),
+            2,
+            "/o/run.json: Permission denied. Check its permissions.",
+        ),
         (OSError(errno.ENOSPC, "No space left on device"), 2, "No space left on device. Free some disk space"),
         (OSError(errno.EFBIG, "File too large", "o/final"), 2, "o/final: File too large. Raise the file size limit"),
         (RuntimeError("DefaultCPUAllocator: can't allocate memory"), 2, "out of memory. Lower tokens_per_microbatch"),
     ],
 )
-def test_what_a_user_can_mend_is_one_line(fake: Any, capsys: pytest.CaptureFixture[str], error: Exception, code: int, line: str) -> None:
+def test_what_a_user_can_mend_is_one_line(
+    fake: Any, capsys: pytest.CaptureFixture[str], error: Exception, code: int, line: str
+) -> None:
     fake("preftune.training.prepared", "check", error)
     assert error_of(capsys, "check", *WORDS, code=code).startswith(line)
 
@@ -167,7 +181,9 @@ def test_a_bug_traces_back(fake: Any, error: Exception) -> None:
 
 
 @pytest.mark.parametrize(("ends", "code"), [({"return_value": 2}, 2), ({"side_effect": KeyboardInterrupt}, 130)])
-def test_the_program_ends_with_the_exit_code_of_its_command(ends: dict[str, Any], code: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_program_ends_with_the_exit_code_of_its_command(
+    ends: dict[str, Any], code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("let_interrupts_in", "set_up_pytorch", "preload_allocator"):
         monkeypatch.setattr(program, name, lambda: None)
     monkeypatch.setattr(cli, "run", Mock(**ends))
@@ -187,9 +203,15 @@ def test_ctrl_c_is_130(fake: Any) -> None:
         (["pairs"], "No such command 'pairs'. Did you mean `preftune train pairs`?"),
         (["trian"], "No such command 'trian'. Did you mean 'train'? See `preftune --help`."),
         (["train", "--lr", "3"], "the method is missing. Give one (`preftune methods` lists them)."),
-        (["train", *WORDS, "--learning-rate", "fast"], "override '--learning-rate=fast': `lr` must be a number, not the text 'fast'"),
+        (
+            ["train", *WORDS, "--learning-rate", "fast"],
+            "override '--learning-rate=fast': `lr` must be a number, not the text 'fast'",
+        ),
         (["chat", "m", "seeed=1"], "No such option: --seeed. Did you mean --seed? See `preftune chat --help`."),
-        (["score", "data=gone.jsonl", "judge=length", "output=o.jsonl"], "gone.jsonl: no such file or directory. Check the path"),
+        (
+            ["score", "data=gone.jsonl", "judge=length", "output=o.jsonl"],
+            "gone.jsonl: no such file or directory. Check the path",
+        ),
         (["report"], "Missing argument 'RUN...'. See `preftune report --help`."),
         (["train", "pair", "model=m"], "there is no method 'pair'. Did you mean pairs?"),
         (["train", *WORDS, "lr=fast"], "override 'lr=fast': `lr` must be a number, not the text 'fast'"),
@@ -241,7 +263,10 @@ def test_no_words_print_the_help_and_version_the_version(capsys: pytest.CaptureF
 
 def test_the_module_runs_as_a_command_and_its_errors_stay_off_stdout() -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "preftune", "train", "model=m"], capture_output=True, text=True, env={**os.environ, "NO_COLOR": "1"}
+        [sys.executable, "-m", "preftune", "train", "model=m"],
+        capture_output=True,
+        text=True,
+        env={**os.environ, "NO_COLOR": "1"},
     )
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == "preftune: the method is missing. Give one (`preftune methods` lists them).\n"
@@ -250,6 +275,10 @@ def test_the_module_runs_as_a_command_and_its_errors_stay_off_stdout() -> None:
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 def test_a_full_disk_under_stdout_is_one_line() -> None:
     with open("/dev/full", "w") as full:
-        done = subprocess.run([sys.executable, "-m", "preftune", "--version"], stdout=full, stderr=subprocess.PIPE, text=True)
+        done = subprocess.run(
+            [sys.executable, "-m", "preftune", "--version"], stdout=full, stderr=subprocess.PIPE, text=True
+        )
     assert done.returncode == 2
-    assert done.stderr.splitlines()[0].endswith("No space left on device. Free some disk space and run the same command again.")
+    assert done.stderr.splitlines()[0].endswith(
+        "No space left on device. Free some disk space and run the same command again."
+    )

@@ -51,15 +51,14 @@ def test_a_mistake_is_answered_in_one_line(words: str, capfd: pytest.CaptureFixt
 
 
 def test_mistakes_are_found_without_pytorch(folder: Path) -> None:
-    code = (
-        f"import sys\nfrom preftune.cli.main import run\nfor words in {list(MISTAKES)!r}: run(words.split())\nprint('torch' in sys.modules)"
-    )
+    code = f"import sys\nfrom preftune.cli.main import run\nfor words in {list(MISTAKES)!r}: run(words.split())\nprint('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=folder)
     assert done.stdout.splitlines()[-1] == "False", done.stderr
 
 
 @pytest.mark.parametrize(
-    ("words", "shown"), [("help", "COMMAND"), ("help data", "preftune data"), ("version", "preftune 0."), ("-v", "preftune 0.")]
+    ("words", "shown"),
+    [("help", "COMMAND"), ("help data", "preftune data"), ("version", "preftune 0."), ("-v", "preftune 0.")],
 )
 def test_other_ways_to_ask_for_help(words: str, shown: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert run(words.split()) == 0
@@ -96,7 +95,9 @@ def model(tmp_path: Path) -> str:
 @pytest.fixture
 def pairs(tmp_path: Path) -> str:
     user, system = {"role": "user", "content": "Hi"}, {"role": "system", "content": "Be brief."}
-    rows = [{"prompt": prompt, "chosen": "Yes.", "rejected": "No no."} for prompt in ([user], [system, user], [user, user])]
+    rows = [
+        {"prompt": prompt, "chosen": "Yes.", "rejected": "No no."} for prompt in ([user], [system, user], [user, user])
+    ]
     path = tmp_path / "pairs.jsonl"
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return str(path)
@@ -106,7 +107,19 @@ def pairs(tmp_path: Path) -> str:
 def test_sample_and_evaluate_drop_it_and_join_system_turns(
     more: tuple[str, ...], kept: int, model: str, pairs: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    sampled = ["sample", model, "--prompts", pairs, "--output", str(tmp_path / "s.jsonl"), "-n", "1", "--max-new-tokens", "4", *more]
+    sampled = [
+        "sample",
+        model,
+        "--prompts",
+        pairs,
+        "--output",
+        str(tmp_path / "s.jsonl"),
+        "-n",
+        "1",
+        "--max-new-tokens",
+        "4",
+        *more,
+    ]
     assert run(sampled) == 2 and "the chat template refuses turn" in capfd.readouterr().err
     assert run([*sampled, "--on-error", "skip"]) == 0
     assert len((tmp_path / "s.jsonl").read_text().splitlines()) == kept
@@ -124,11 +137,15 @@ def test_python_joins_system_turns_too(system: Any, kept: int, model: str, pairs
     assert len(preftune.sample(preftune.load_policy(model), pairs, n=1, max_new_tokens=4, **options)) == kept
 
 
-def test_score_leaves_its_responses_without_a_score(model: str, pairs: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_score_leaves_its_responses_without_a_score(
+    model: str, pairs: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     from preftune.models import load
     from preftune.models.open import open_reward_model
     from preftune.models.save import save_model
 
-    save_model(open_reward_model(model, new_head="random"), load.load_tokenizer(load.locate(model)), tmp_path / "reward")
+    save_model(
+        open_reward_model(model, new_head="random"), load.load_tokenizer(load.locate(model)), tmp_path / "reward"
+    )
     assert run(["score", pairs, "--judge", str(tmp_path / "reward"), "--output", str(tmp_path / "scored.jsonl")]) == 0
     assert "4 responses scored, 2 could not be scored" in capfd.readouterr().err

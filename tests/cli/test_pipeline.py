@@ -33,7 +33,10 @@ class Commands:
 
 
 def pipeline(tmp_path: Path, **lr: float) -> PipelineConfig:
-    stages = {"sft": {"model": "m", "lr": lr.get("sft", 1)}, "dpo": {"model": "stage:sft", "lr": lr.get("dpo", 1), "data": f"{tmp_path}/d"}}
+    stages = {
+        "sft": {"model": "m", "lr": lr.get("sft", 1)},
+        "dpo": {"model": "stage:sft", "lr": lr.get("dpo", 1), "data": f"{tmp_path}/d"},
+    }
     return PipelineConfig.model_validate(
         {"output": f"{tmp_path}/out", "stages": {**stages, "score": "preftune score stage:dpo stage:score/x"}}
     )
@@ -89,7 +92,13 @@ def test_every_stage_of_a_recipe_has_valid_settings(recipe: str) -> None:
 
 
 def test_the_recipe_is_valid_and_mistakes_are_one_line(tmp_path: Path) -> None:
-    assert [stage.name for stage in stages(load(ROOT / "recipes/pipeline.yml"))] == ["sft", "reward", "dpo", "evaluate", "report"]
+    assert [stage.name for stage in stages(load(ROOT / "recipes/pipeline.yml"))] == [
+        "sft",
+        "reward",
+        "dpo",
+        "evaluate",
+        "report",
+    ]
     (tmp_path / "p.yml").write_text("output: o\nstages: {a: ls}\n")
     with pytest.raises(UserError, match="a command that begins with `preftune`"):
         load(tmp_path / "p.yml")

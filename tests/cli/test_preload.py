@@ -25,7 +25,8 @@ print(json.dumps({
 }))
 """
 installed = pytest.mark.skipif(
-    sys.platform != "linux" or preload.allocator() is None or preload.cuda(os.environ), reason="needs Linux, cmeel-mimalloc and no GPU"
+    sys.platform != "linux" or preload.allocator() is None or preload.cuda(os.environ),
+    reason="needs Linux, cmeel-mimalloc and no GPU",
 )
 
 
@@ -113,9 +114,13 @@ def test_a_hidden_gpu_is_no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "expected"), [({}, "PASSIVE"), ({"OMP_WAIT_POLICY": "ACTIVE"}, "ACTIVE"), ({"GOMP_SPINCOUNT": "9"}, None)], ids=str
+    ("given", "expected"),
+    [({}, "PASSIVE"), ({"OMP_WAIT_POLICY": "ACTIVE"}, "ACTIVE"), ({"GOMP_SPINCOUNT": "9"}, None)],
+    ids=str,
 )
-def test_threads_sleep_unless_the_user_says_otherwise(given: dict[str, str], expected: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_threads_sleep_unless_the_user_says_otherwise(
+    given: dict[str, str], expected: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("OMP_WAIT_POLICY", "GOMP_SPINCOUNT"):
         monkeypatch.delenv(name, raising=False)
     for name, value in given.items():
@@ -126,7 +131,9 @@ def test_threads_sleep_unless_the_user_says_otherwise(given: dict[str, str], exp
 
 
 @pytest.mark.parametrize("given", [None, "PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"])
-def test_a_gpu_s_memory_grows_in_one_piece_unless_the_user_says_otherwise(given: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_gpu_s_memory_grows_in_one_piece_unless_the_user_says_otherwise(
+    given: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"):
         monkeypatch.setenv(name, "")
         monkeypatch.delenv(name)

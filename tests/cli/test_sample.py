@@ -36,7 +36,19 @@ def prompts(tmp_path: Path) -> Path:
 
 
 def words(model: Path, prompts: Path, output: Path, *more: str) -> list[str]:
-    return ["sample", str(model), "--prompts", str(prompts), "--output", str(output), "-n", "3", "--max-new-tokens", "12", *more]
+    return [
+        "sample",
+        str(model),
+        "--prompts",
+        str(prompts),
+        "--output",
+        str(output),
+        "-n",
+        "3",
+        "--max-new-tokens",
+        "12",
+        *more,
+    ]
 
 
 def assert_same_records(ours: Path, theirs: Path) -> None:
@@ -97,7 +109,9 @@ def test_mistakes_are_one_line_and_nothing_is_left_behind(
     ]
     for line, told in cases:
         assert run(line) == 2, line
-        said = [one for one in capfd.readouterr().err.strip().splitlines() if one.startswith("preftune:") or "rror" in one]
+        said = [
+            one for one in capfd.readouterr().err.strip().splitlines() if one.startswith("preftune:") or "rror" in one
+        ]
         assert len(said) == 1 and told in said[0], (line, said)
     assert not list(tmp_path.glob("*.txt*")), "the ending is judged before anything is drawn"
     assert prompts.read_text().count("\n") == COUNT and not out.exists()
@@ -124,19 +138,28 @@ def test_a_second_command_on_the_same_output_is_refused_at_once(
 TALK = f"{Path(__file__).parents[1]}/training/online/talk.py"
 
 
-def test_with_an_environment_a_record_is_a_conversation_that_can_be_learned(model: Path, prompts: Path, tmp_path: Path) -> None:
+def test_with_an_environment_a_record_is_a_conversation_that_can_be_learned(
+    model: Path, prompts: Path, tmp_path: Path
+) -> None:
     """What the environment said is in the prompts, its rewards are scores, and a killed command ends with the same records."""
     whole, out = tmp_path / "whole.jsonl", tmp_path / "out.jsonl"
     more = ("--environment", f"{TALK}:Greets", "--max-turns", "2")
     assert run(words(model, prompts, whole, *more)) == 0
     examples = formats.read(whole).examples
-    assert sum(len(example.responses) for example in examples) == 3 * COUNT and len({example.id for example in examples}) == len(examples)
+    assert sum(len(example.responses) for example in examples) == 3 * COUNT and len(
+        {example.id for example in examples}
+    ) == len(examples)
     several = [example for example in examples if len(example.prompt) > 1]
     for example in examples:
         first, *turns = example.prompt
-        assert re.fullmatch(r"Say \d! You are guest \d+\.", first.content) and [turn.role for turn in turns] in ([], ["assistant", "user"])
+        assert re.fullmatch(r"Say \d! You are guest \d+\.", first.content) and [turn.role for turn in turns] in (
+            [],
+            ["assistant", "user"],
+        )
         assert all(response.score is not None and 0 <= response.score <= 2 for response in example.responses)
-    assert several and all(example.prompt[2].content == f" You said: {example.prompt[1].content[:5]}  " for example in several)
+    assert several and all(
+        example.prompt[2].content == f" You said: {example.prompt[1].content[:5]}  " for example in several
+    )
     process, partial = processes.start_command(*words(model, prompts, out, *more)), Path(f"{out}.partial")
     while process.is_alive() and (not partial.exists() or partial.read_bytes().count(b"\n") < 4):
         time.sleep(0.002)

@@ -59,8 +59,14 @@ def test_records_of_a_server_killed_and_gone_on_with(
     assert "log-probabilities of vLLM and of this model differ by" in said and "same model" not in said
     for example in formats.read(whole).examples:
         assert len(example.responses) == 3 and all(r.meta["logp"] != r.meta["drawn_logp"] for r in example.responses)
-    killed, partial, last = threading.Event(), tmp_path / "out.jsonl.partial", tiny.tokenizer().convert_tokens_to_ids("4")
-    server.reply = lambda body, count: killed.wait() and "hang up" if last in body["prompt"] else time.sleep(0.03 * (count % 7))
+    killed, partial, last = (
+        threading.Event(),
+        tmp_path / "out.jsonl.partial",
+        tiny.tokenizer().convert_tokens_to_ids("4"),
+    )
+    server.reply = lambda body, count: (
+        killed.wait() and "hang up" if last in body["prompt"] else time.sleep(0.03 * (count % 7))
+    )
     process = processes.start_command(*sample(place, out, *asked))
     wait(lambda: partial.exists() and partial.read_bytes().count(b"\n") >= 4)
     process.kill()
@@ -83,18 +89,24 @@ def test_records_of_a_server_killed_and_gone_on_with(
         (("--engine", "vllm"), "has no vLLM. Run `pip install 'preftune[vllm]'`"),
     ],
 )
-def test_mistakes_are_one_line(place: Path, tmp_path: Path, more: tuple[str, ...], says: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_mistakes_are_one_line(
+    place: Path, tmp_path: Path, more: tuple[str, ...], says: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     assert run(sample(place, tmp_path / "out.jsonl", *more)) == 2
     assert says in capfd.readouterr().err.strip().splitlines()[-1]
 
 
-def test_a_server_of_another_model_is_refused(place: Path, server: Server, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_server_of_another_model_is_refused(
+    place: Path, server: Server, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     assert run(sample(place, tmp_path / "out.jsonl", "--engine", "vllm", "--vllm-url", server.url, model="other")) == 2
     assert "does not serve the new weights" in capfd.readouterr().err
 
 
 def rounds(place: Path, output: Path, server: Server, *more: str) -> list[str]:
-    return words(place, output, "raft", "rollout.engine=vllm", f"rollout.vllm.urls={server.url}", "eval_fraction=0.2", *more)
+    return words(
+        place, output, "raft", "rollout.engine=vllm", f"rollout.vllm.urls={server.url}", "eval_fraction=0.2", *more
+    )
 
 
 @pytest.mark.long
@@ -139,7 +151,9 @@ def test_what_vllm_draws_is_marked_so_that_no_other_engine_goes_on_with_it(
     place: Path, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[str | None] = []
-    monkeypatch.setattr("preftune.sampling.draw.sample_to_file", lambda *_, facts, **__: seen.append(facts.get("engine")) or ())
+    monkeypatch.setattr(
+        "preftune.sampling.draw.sample_to_file", lambda *_, facts, **__: seen.append(facts.get("engine")) or ()
+    )
     for more in ((), ("--engine", "vllm", "--vllm-url", server.url)):
         assert run(sample(place, tmp_path / "out.jsonl", *more)) == 0
     assert seen == [None, "vllm"]

@@ -18,7 +18,10 @@ from tests import tiny
 @pytest.fixture
 def samples(tmp_path: Path) -> Path:
     path = tmp_path / "samples.jsonl"
-    rows = [{"prompt": f"Say {i}.", "responses": [{"text": f"{i} {word}"} for word in ("one", "two", "three", "four")]} for i in range(6)]
+    rows = [
+        {"prompt": f"Say {i}.", "responses": [{"text": f"{i} {word}"} for word in ("one", "two", "three", "four")]}
+        for i in range(6)
+    ]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return path
 
@@ -37,16 +40,37 @@ def judge(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_scores_are_those_of_plain_transformers(samples: Path, judge: Path, tmp_path: Path) -> None:
     out = tmp_path / "scored.jsonl"
     assert run(["score", str(samples), "--judge", str(judge), "--output", str(out), "--precision", "fp32"]) == 0
-    model, tokenizer = AutoModelForSequenceClassification.from_pretrained(judge).eval(), AutoTokenizer.from_pretrained(judge)
+    model, tokenizer = (
+        AutoModelForSequenceClassification.from_pretrained(judge).eval(),
+        AutoTokenizer.from_pretrained(judge),
+    )
     for example in formats.read(out).examples:
         for response in example.responses:
             turns = [{"role": "user", "content": example.prompt}]
             text = tokenizer.apply_chat_template(turns, add_generation_prompt=True, tokenize=False) + response.text
             ids = torch.tensor([[*tokenizer(text, add_special_tokens=False).input_ids, tokenizer.eos_token_id]])
             with torch.no_grad():
-                assert response.score == pytest.approx(model(ids, attention_mask=torch.ones_like(ids)).logits.item(), abs=1e-5)
+                assert response.score == pytest.approx(
+                    model(ids, attention_mask=torch.ones_like(ids)).logits.item(), abs=1e-5
+                )
     named = tmp_path / "named.jsonl"
-    assert run(["score", str(out), "--judge", str(judge), "--output", str(named), "--attribute", "help", "--precision", "fp32"]) == 0
+    assert (
+        run(
+            [
+                "score",
+                str(out),
+                "--judge",
+                str(judge),
+                "--output",
+                str(named),
+                "--attribute",
+                "help",
+                "--precision",
+                "fp32",
+            ]
+        )
+        == 0
+    )
     both = formats.read(named).examples[0].responses[0].score
     assert both["help"] == pytest.approx(both["overall"], abs=1e-6)
 
@@ -89,7 +113,10 @@ def test_a_file_with_other_column_names_is_scored(tmp_path: Path) -> None:
     path.write_text(json.dumps({"ask": "Hi", "reply": "Yes", "n": 1}) + "\n")
     (tmp_path / "rule.py").write_text("def size(record, response):\n    return len(response.text)\n")
     columns = "prompt: ask, completion: reply"
-    assert run(["score", str(path), "--judge", f"{tmp_path}/rule.py:size", "--columns", columns, "--output", str(scored)]) == 0
+    assert (
+        run(["score", str(path), "--judge", f"{tmp_path}/rule.py:size", "--columns", columns, "--output", str(scored)])
+        == 0
+    )
     (example,) = formats.read(scored).examples
     assert (example.prompt, example.responses[0].text, example.responses[0].score) == ("Hi", "Yes", 3)
 
@@ -97,7 +124,9 @@ def test_a_file_with_other_column_names_is_scored(tmp_path: Path) -> None:
 def test_mistakes_are_one_line(samples: Path, judge: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     out = str(tmp_path / "out.jsonl")
     policy, wordy = tiny.save(tmp_path / "policy"), tmp_path / "wordy.jsonl"
-    wordy.write_text(json.dumps({"prompt": "How?", "responses": [{"text": text, "score": 1} for text in ("So!", "Thus!")]}) + "\n")
+    wordy.write_text(
+        json.dumps({"prompt": "How?", "responses": [{"text": text, "score": 1} for text in ("So!", "Thus!")]}) + "\n"
+    )
     cases = [
         (["select", "best", str(samples), "--output", out], "samples.jsonl:1: no response has a score"),
         (["select", "pairs", str(samples), "--how", "all_pairs", "--output", out], "unknown pairing 'all_pairs'"),
@@ -106,7 +135,10 @@ def test_mistakes_are_one_line(samples: Path, judge: Path, tmp_path: Path, capfd
         (["select", "threshold", str(wordy), "--at-least", "2", "--output", out], "Choose a lower --at-least"),
         (["select", "pairs", str(wordy), "--output", out], "equal scores"),
         (["score", str(samples), "--judge", str(policy), "--output", out], "no score head"),
-        (["score", str(samples), "--judge", str(judge), "--output", out, "--max-length", "3"], "samples.jsonl:1: this record cannot"),
+        (
+            ["score", str(samples), "--judge", str(judge), "--output", out, "--max-length", "3"],
+            "samples.jsonl:1: this record cannot",
+        ),
     ]
     for line, told in cases:
         assert run(line) == 2, line
@@ -115,9 +147,13 @@ def test_mistakes_are_one_line(samples: Path, judge: Path, tmp_path: Path, capfd
     assert not Path(out).exists()
 
 
-def test_responses_without_a_score_are_left_out_and_counted(samples: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_responses_without_a_score_are_left_out_and_counted(
+    samples: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     scored, out = tmp_path / "scored.jsonl", tmp_path / "best.jsonl"
-    (tmp_path / "rule.py").write_text("def rule(example, response):\n    return None if 'four' in response.text else len(response.text)\n")
+    (tmp_path / "rule.py").write_text(
+        "def rule(example, response):\n    return None if 'four' in response.text else len(response.text)\n"
+    )
     assert run(["score", str(samples), "--judge", f"{tmp_path}/rule.py:rule", "--output", str(scored)]) == 0
     assert "18 responses scored, 6 could not be scored" in capfd.readouterr().err
     assert run(["select", "best", str(scored), "--output", str(out)]) == 0
@@ -130,11 +166,17 @@ def test_responses_without_a_score_are_left_out_and_counted(samples: Path, tmp_p
 
 def test_rows_of_several_models_are_compared_by_prompt(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     file, out = tmp_path / "models.jsonl", tmp_path / "out.jsonl"
-    rows = [{"prompt": f"Say {n}.", "response": f"{model} {n}", "score": score} for model, score in (("a", 1), ("b", 2)) for n in range(3)]
+    rows = [
+        {"prompt": f"Say {n}.", "response": f"{model} {n}", "score": score}
+        for model, score in (("a", 1), ("b", 2))
+        for n in range(3)
+    ]
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
     assert run(["select", "pairs", str(file), "--output", str(out)]) == 0
     assert "6 rows with one response each are 3 prompts" in capfd.readouterr().err
-    assert [[one.text for one in example.responses] for example in formats.read(out).examples] == [[f"b {n}", f"a {n}"] for n in range(3)]
+    assert [[one.text for one in example.responses] for example in formats.read(out).examples] == [
+        [f"b {n}", f"a {n}"] for n in range(3)
+    ]
     out.unlink()
     assert run(["select", "best", str(file), "--output", str(out)]) == 0
     assert [example.responses[0].text for example in formats.read(out).examples] == ["b 0", "b 1", "b 2"]
@@ -145,7 +187,10 @@ def test_rows_of_several_models_are_compared_by_prompt(tmp_path: Path, capfd: py
 
 def test_samples_of_several_models_are_one_choice(tmp_path: Path) -> None:
     for model, scores in (("small", (1.0, 2.0)), ("large", (3.0, 0.0))):
-        rows = [{"prompt": f"Say {n}.", "responses": [{"text": f"{model} {score}", "score": score} for score in scores]} for n in range(3)]
+        rows = [
+            {"prompt": f"Say {n}.", "responses": [{"text": f"{model} {score}", "score": score} for score in scores]}
+            for n in range(3)
+        ]
         (tmp_path / f"{model}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     files = [str(tmp_path / "small.jsonl"), str(tmp_path / "large.jsonl")]
     assert run(["select", "best", *files, "--output", str(tmp_path / "best.jsonl")]) == 0

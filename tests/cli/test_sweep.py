@@ -28,7 +28,13 @@ def words(tmp_path: Path) -> list[str]:
     rows = [{"prompt": f"Say {n}", "chosen": "yes", "rejected": "no"} for n in range(12)]
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     small = ["prompts_per_step=4", "max_steps=1", "eval_fraction=0.3", "device=cpu", "show_responses=0"]
-    return ["dpo", f"model={tiny.save(tmp_path / 'model')}", f"data={tmp_path}/pairs.jsonl", f"output={tmp_path}/sweep", *small]
+    return [
+        "dpo",
+        f"model={tiny.save(tmp_path / 'model')}",
+        f"data={tmp_path}/pairs.jsonl",
+        f"output={tmp_path}/sweep",
+        *small,
+    ]
 
 
 class Commands:
@@ -45,7 +51,9 @@ class Commands:
 
 
 @pytest.mark.long
-def test_each_combination_is_a_run_and_a_page_compares_them(words: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_combination_is_a_run_and_a_page_compares_them(
+    words: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     varied = ["lr=1e-3,1e-2", "method.beta=0.1,0.5"]
     stopped = Commands(**{"1e2": 130})
     assert sweep([*words, *varied], QUIET, stopped) == 130
@@ -66,7 +74,9 @@ def test_each_combination_is_a_run_and_a_page_compares_them(words: list[str], tm
 def test_losses_are_compared_prompt_by_prompt(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert sweep(["sft", *words[1:], "lr=1e-9,1e-2"], QUIET, Commands()) == 0
     printed = " ".join(capsys.readouterr().out.split())
-    assert re.search(r"lr-1e-2, 5\.\d+\. The next one is lr-1e-9, higher by (\S+) \(\S+ to \S+\)\. Its model", printed), printed
+    assert re.search(
+        r"lr-1e-2, 5\.\d+\. The next one is lr-1e-9, higher by (\S+) \(\S+ to \S+\)\. Its model", printed
+    ), printed
 
 
 @pytest.mark.long
@@ -142,9 +152,17 @@ def test_from_python_an_own_loss_is_tried_over_seeds(words: list[str], tmp_path:
     def sharp(chosen: Any, rejected: Any, beta: float, sharpness: float = 1.0) -> Any:
         return sharpness * (beta * (chosen - rejected) - 1) ** 2
 
-    small = {"model": tmp_path / "model", "data": tmp_path / "pairs.jsonl", "device": "cpu", "show_responses": 0, "max_steps": 1}
+    small = {
+        "model": tmp_path / "model",
+        "data": tmp_path / "pairs.jsonl",
+        "device": "cpu",
+        "show_responses": 0,
+        "max_steps": 1,
+    }
     vary = {"seed": [1, 2], "method.sharpness": [1.0, 4.0]}
-    tried = module.sweep("dpo", vary=vary, output=tmp_path / "py", loss=sharp, eval_fraction=0.3, prompts_per_step=4, **small)
+    tried = module.sweep(
+        "dpo", vary=vary, output=tmp_path / "py", loss=sharp, eval_fraction=0.3, prompts_per_step=4, **small
+    )
     assert [run.config["method"]["sharpness"] for run in tried.runs] == [1.0, 4.0, 1.0, 4.0]
     first, second = tried.rows()
     assert {first["settings"], second["settings"]} == {"method.sharpness=1.0", "method.sharpness=4.0"}

@@ -44,12 +44,17 @@ def said(folder: Path) -> dict[str, str]:
     source = locate(str(folder / "model"))
     policy, tokenizer = open_policy(source, compute=compute_dtype("auto", CPU)), load_tokenizer(source)
     asked = lambda colour: [Message("user", f"<image>{ASK}", {"images": [str(folder / f"{colour}.png")]})]
-    said = {colour: answer(policy, tokenizer, asked(colour), Sampling(8, 0), 0, lambda piece: None).text for colour in ("red", "blue")}
+    said = {
+        colour: answer(policy, tokenizer, asked(colour), Sampling(8, 0), 0, lambda piece: None).text
+        for colour in ("red", "blue")
+    }
     assert said["red"] != said["blue"]
     return said
 
 
-def test_chat(folder: Path, said: dict[str, str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_chat(
+    folder: Path, said: dict[str, str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{ASK}\n"))
     assert chat.chat([str(folder / "model")], Sampling(8, 0), images=[str(folder / "blue.png")]) == 0
     assert capsys.readouterr().out.strip() == said["blue"].strip()
@@ -68,7 +73,9 @@ def test_serve(folder: Path, said: dict[str, str]) -> None:
 
     sent = ask(address((folder / "red.png").read_bytes()))
     assert sent["choices"][0]["message"]["content"] == said["red"]
-    assert "no `data:` address" in ask(str(folder / "red.png"))["error"]["message"], "a client reads no file of the server"
+    assert "no `data:` address" in ask(str(folder / "red.png"))["error"]["message"], (
+        "a client reads no file of the server"
+    )
     assert "on the network" in ask("https://example.org/a.png")["error"]["message"]
     assert "it is no image" in ask(address(b"text"))["error"]["message"]
 
@@ -78,7 +85,9 @@ def test_sample_and_compare(folder: Path, said: dict[str, str]) -> None:
     rows = [{"prompt": ASK, "images": [f"{colour}.png"]} for colour in said]
     (folder / "asked.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     answers = folder / "answers.jsonl"
-    records = preftune.sample(str(folder / "model"), folder / "asked.jsonl", n=1, temperature=0, max_new_tokens=8, output=answers)
+    records = preftune.sample(
+        str(folder / "model"), folder / "asked.jsonl", n=1, temperature=0, max_new_tokens=8, output=answers
+    )
     assert [record.responses[0].text for record in records] == [text.strip() for text in said.values()]
     result = preftune.compare(
         [str(answers), str(folder / "model")], folder / "asked.jsonl", "length", output=folder / "out", max_new_tokens=4

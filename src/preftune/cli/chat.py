@@ -29,11 +29,15 @@ def chat(
     top_p: options.TopP = 1.0,
     max_new_tokens: options.MaxNewTokens = 256,
     seed: options.Seed = 0,
-    system: Annotated[str, typer.Option(help="What the model is told before the conversation.", show_default=False)] = "",
+    system: Annotated[
+        str, typer.Option(help="What the model is told before the conversation.", show_default=False)
+    ] = "",
     facts: options.Facts = None,
     image: Annotated[
         list[str] | None,
-        typer.Option(metavar="FILE", help="An image that your first message is about. Repeat it for several.", show_default=False),
+        typer.Option(
+            metavar="FILE", help="An image that your first message is about. Repeat it for several.", show_default=False
+        ),
     ] = None,
 ) -> None:
     """Chat with a model, or with several side by side."""

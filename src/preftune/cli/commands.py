@@ -37,9 +37,17 @@ class Commands(typer.Typer):
                     super().__init__(**made | {"commands": Table(places or {})})
 
             options["cls"] = Group
-        super().__init__(add_completion=False, rich_markup_mode="rich", pretty_exceptions_enable=False, context_settings=names, **options)
+        super().__init__(
+            add_completion=False,
+            rich_markup_mode="rich",
+            pretty_exceptions_enable=False,
+            context_settings=names,
+            **options,
+        )
         if places:
-            self.callback()(lambda: None)  # without one, typer takes an app that has no commands of its own for a mistake
+            self.callback()(
+                lambda: None
+            )  # without one, typer takes an app that has no commands of its own for a mistake
 
     def command(self, name: str | None = None, **options: Any) -> Any:
         return super().command(name, **{"cls": WithSettings, **options})
@@ -100,7 +108,9 @@ def _break_chinese() -> None:
     from rich.text import Text
 
     character, closing = "[\u2e80-\u2fff\u3040-\u9fff\uf900-\ufaff]", "，。；：、？！）」》”"
-    _wrap.re_word = re.compile(rf"\s*[（「《“]*(?:{character}|(?:(?!{character})[^\s{closing}])+)[{closing}]*\s*|\s*\S+\s*")
+    _wrap.re_word = re.compile(
+        rf"\s*[（「《“]*(?:{character}|(?:(?!{character})[^\s{closing}])+)[{closing}]*\s*|\s*\S+\s*"
+    )
 
     def rstrip_end(self: Text, size: int) -> None:  # its own counts a Chinese character as one column
         self.rstrip()
@@ -140,7 +150,9 @@ class WithSettings(TyperCommand):
 
     def make_parser(self, ctx: Any) -> Any:
         unnamed = copy(self)  # the other words are the arguments that are not given by name
-        unnamed.params = [one for one in self.params if one.param_type_name == "option" or one.name not in (ctx.default_map or ())]
+        unnamed.params = [
+            one for one in self.params if one.param_type_name == "option" or one.name not in (ctx.default_map or ())
+        ]
         return TyperCommand.make_parser(unnamed, ctx)
 
 

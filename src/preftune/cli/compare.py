@@ -63,8 +63,19 @@ def compare(
     with explained():
         require_judge(judge, question)  # before the models answer
         sampling: dict[str, Any] = {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
-        found = answers(models, prompts, output=output, precision=precision, images=not chooses(judge), level=level, **sampling, **options)
-        return judged(found, judge, Path(output), question=question, max_length=max_length, precision=precision, level=level)
+        found = answers(
+            models,
+            prompts,
+            output=output,
+            precision=precision,
+            images=not chooses(judge),
+            level=level,
+            **sampling,
+            **options,
+        )
+        return judged(
+            found, judge, Path(output), question=question, max_length=max_length, precision=precision, level=level
+        )
 
 
 @command(
@@ -85,15 +96,20 @@ def compare_command(
     ],
     prompts: Annotated[
         list[str],
-        typer.Option(help="Files with the prompts; for a run also `held-out`, those that it held out.", show_default=False),
+        typer.Option(
+            help="Files with the prompts; for a run also `held-out`, those that it held out.", show_default=False
+        ),
     ],
     judge: Annotated[str | None, typer.Option(help=_JUDGE, show_default=False)] = None,
     documents: Annotated[
         Path | None,
-        typer.Option(help="Folder with what is known. What answers state and no text there says is marked.", show_default=False),
+        typer.Option(
+            help="Folder with what is known. What answers state and no text there says is marked.", show_default=False
+        ),
     ] = None,
     question: Annotated[
-        Path | None, typer.Option(help="Text file with the question to a language model as judge, with {prompt}, {a} and {b}.")
+        Path | None,
+        typer.Option(help="Text file with the question to a language model as judge, with {prompt}, {a} and {b}."),
     ] = None,
     language: options.Language = None,
     **given: Any,
@@ -133,7 +149,9 @@ def compare_command(
             say(summary(found.invented.values(), found.names))
         for warning in hollow(found, new=new):
             say(warning)
-        page = write_answers(given["output"], found.records, found.facts, found.missing) if result is None else result.page
+        page = (
+            write_answers(given["output"], found.records, found.facts, found.missing) if result is None else result.page
+        )
     if result is not None:
         with speaking():
             console = results_console(highlight=False)
@@ -144,7 +162,12 @@ def compare_command(
                 console.print(line, soft_wrap=True, markup=False)
     say(t("All answers side by side: {page}", page))
     if result is None:
-        say(t("Let people judge the answers:\n  preftune feedback add {files}\n  preftune app", " ".join(map(str, found.files))))
+        say(
+            t(
+                "Let people judge the answers:\n  preftune feedback add {files}\n  preftune app",
+                " ".join(map(str, found.files)),
+            )
+        )
 
 
 def hollow(found: Answers, *, new: bool) -> list[str]:
@@ -155,7 +178,11 @@ def hollow(found: Answers, *, new: bool) -> list[str]:
     if new:
         return [warning] if (warning := misleading(*said)) else []
     text = "{name}: {n} of {all} answers are empty or repeat themselves."
-    return [t(text, name=name, n=count, all=len(texts)) for name, texts in zip(found.names, said, strict=True) if (count := broken(texts))]
+    return [
+        t(text, name=name, n=count, all=len(texts))
+        for name, texts in zip(found.names, said, strict=True)
+        if (count := broken(texts))
+    ]
 
 
 def about(result: BeforeAfter) -> str:
@@ -165,7 +192,11 @@ def about(result: BeforeAfter) -> str:
     lines = [t("{n} prompts left out: the model was trained on them.", result.left_out)] if result.left_out else []
     if result.leaning is not None:
         rate = result.leaning.agrees
-        learned = "it learned more than length" if result.leaning.more_than_length.low > 0 else "it may have learned only length"
+        learned = (
+            "it learned more than length"
+            if result.leaning.more_than_length.low > 0
+            else "it may have learned only length"
+        )
         text = (
             "On {n} comparisons by people that it was not trained on, the new model leans to the preferred response in {share} "
             "({interval}). Guessing gives 50%, always the longer response {longer}: {learned}."
@@ -210,7 +241,11 @@ def ladder(result: Comparison) -> Table:
     for name in (t("rank"), t("Elo points"), t("95% interval")):
         rows.add_column(name, justify="right")
     for one in result.standings.ladder.ratings:
-        rank = f"{one.best_rank}" if one.best_rank == one.worst_rank else t("{first} to {last}", one.best_rank, one.worst_rank)
+        rank = (
+            f"{one.best_rank}"
+            if one.best_rank == one.worst_rank
+            else t("{first} to {last}", one.best_rank, one.worst_rank)
+        )
         rows.add_row(one.model, rank, fixed(one.points, 0), t("{low} to {high}", fixed(one.low, 0), fixed(one.high, 0)))
     return rows
 

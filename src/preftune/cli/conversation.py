@@ -35,7 +35,12 @@ class Speaker:
 
 
 def chat(
-    models: Sequence[str], sampling: Sampling, seed: int = 0, system: str = "", images: Sequence[str] = (), facts: str | None = None
+    models: Sequence[str],
+    sampling: Sampling,
+    seed: int = 0,
+    system: str = "",
+    images: Sequence[str] = (),
+    facts: str | None = None,
 ) -> int:
     """Answer each line of standard input, and remember the conversation. An empty line starts a new one; end of input leaves.
 
@@ -66,10 +71,14 @@ def chat(
         if images and speakers[0].turns == beginning:
             asked = Message("user", MARK * len(images) + text, {IMAGES: images})
         if text.strip() and _reply(asked, speakers, sampling, seed, console, known) and sys.stdin.isatty():
-            console.print(t("Cut after {n} tokens; --max-new-tokens allows more.", sampling.max_new_tokens), style="dim")
+            console.print(
+                t("Cut after {n} tokens; --max-new-tokens allows more.", sampling.max_new_tokens), style="dim"
+            )
 
 
-def _reply(asked: Message, speakers: Sequence[Speaker], sampling: Sampling, seed: int, console: Console, facts: Facts | None) -> bool:
+def _reply(
+    asked: Message, speakers: Sequence[Speaker], sampling: Sampling, seed: int, console: Console, facts: Facts | None
+) -> bool:
     """Let every model answer, readable while it does. Returns whether an answer was cut.
 
     With facts the answer comes when it is whole, if they say it, with the names of the documents.
@@ -80,14 +89,18 @@ def _reply(asked: Message, speakers: Sequence[Speaker], sampling: Sampling, seed
             speaker.turns.append(asked)
             turns = facts.tell(speaker.turns) if facts else speaker.turns
             read |= dict.fromkeys(sources(turns[0]))
-            said = answer(speaker.policy, speaker.tokenizer, turns, sampling, seed, (lambda _: None) if facts else write)
+            said = answer(
+                speaker.policy, speaker.tokenizer, turns, sampling, seed, (lambda _: None) if facts else write
+            )
             text = backed(facts, turns, said.text) if facts else said.text
             if facts:
                 write(text)
             speaker.turns.append(Message("assistant", text))
             cut |= said.cut
     if read:
-        Console(stderr=True).print(t("It has read: {documents}", ", ".join(read)), style="dim", soft_wrap=True, markup=False)
+        Console(stderr=True).print(
+            t("It has read: {documents}", ", ".join(read)), style="dim", soft_wrap=True, markup=False
+        )
     return cut
 
 

@@ -95,10 +95,19 @@ def evaluate(
     reading: dict[str, Any] = {"format": format, "columns": columns, "on_error": on_error, "limit": limit}
     reading["facts"] = None if facts is None else str(facts)
     request = EvaluationRequest(
-        model=os.fspath(model), data=names, reference=None if reference is None else os.fspath(reference), eval_fraction=eval_fraction,
-        seed=seed, max_length=max_length, tokens_per_microbatch=tokens_per_microbatch, precision=precision, level=level,
-        gold=gold, system=system, **reading,
-    )  # fmt: skip
+        model=os.fspath(model),
+        data=names,
+        reference=None if reference is None else os.fspath(reference),
+        eval_fraction=eval_fraction,
+        seed=seed,
+        max_length=max_length,
+        tokens_per_microbatch=tokens_per_microbatch,
+        precision=precision,
+        level=level,
+        gold=gold,
+        system=system,
+        **reading,
+    )
     report: Evaluation | PublicEvaluation
     with explained():
         if suite == "public":
@@ -133,11 +142,14 @@ def evaluate_command(
     model: Annotated[
         str,
         typer.Argument(
-            metavar="MODEL", help="A language model, a reward model, or another judge: a rule or a .yaml file.", show_default=False
+            metavar="MODEL",
+            help="A language model, a reward model, or another judge: a rule or a .yaml file.",
+            show_default=False,
         ),
     ],
     data: Annotated[
-        list[str], typer.Argument(metavar="DATA...", help="Held-out data: files, a directory or a Hub id.", show_default=False)
+        list[str],
+        typer.Argument(metavar="DATA...", help="Held-out data: files, a directory or a Hub id.", show_default=False),
     ],
     tools: options.Tools = None,
     **given: Any,
@@ -151,7 +163,10 @@ def evaluate_command(
     more_than = given.pop("more_than")
     if more_than is not None and not (given["reference"] or given["as_judge"] or given["suite"]):
         _require_accuracy(model)
-    report, console = evaluate(model, data, tools=tools.split(",") if tools else (), **given), results_console(highlight=False)
+    report, console = (
+        evaluate(model, data, tools=tools.split(",") if tools else (), **given),
+        results_console(highlight=False),
+    )
     from preftune.cli.api.evaluation import Evaluation
 
     with speaking():
@@ -180,7 +195,12 @@ def require(figures: Sequence[Figure], least: float, level: float) -> None:
     found = sure_share(outcomes, questions.tolist(), level)
     if not found.low > least:
         ends = interval(found.low, found.high, "accuracy")
-        what = t("the accuracy is {value} ({ends}), not surely above {least:.0%}", quantity(found.value, "accuracy"), ends, least)
+        what = t(
+            "the accuracy is {value} ({ends}), not surely above {least:.0%}",
+            quantity(found.value, "accuracy"),
+            ends,
+            least,
+        )
         raise UserError(what, where="--more-than", fix="Train the model longer or on more pairs, or hold out more.")
 
 
@@ -214,13 +234,30 @@ def sentences(report: EvaluationReport) -> list[str]:
     from preftune.data.reasons import in_words
 
     data = report.records
-    kind = {"reward": t("reward model"), "policy": t("language model"), "judge": t("judge"), "answers": t("its own answers")}[report.kind]
+    kind = {
+        "reward": t("reward model"),
+        "policy": t("language model"),
+        "judge": t("judge"),
+        "answers": t("its own answers"),
+    }[report.kind]
     reference = t(", compared with {reference}", report.request.reference) if report.request.reference else ""
     prompts = len(set(map(prompt_key, data.examples)))
     lines = [
         *report.about_training,
-        t("{model} ({kind}){reference}, on {data}", report.request.model, kind, reference, ", ".join(report.request.data)),
-        t("{rows} records ({format}), {n} used, with {prompts} different prompts", data.rows, data.format, len(data.tokenized), prompts),
+        t(
+            "{model} ({kind}){reference}, on {data}",
+            report.request.model,
+            kind,
+            reference,
+            ", ".join(report.request.data),
+        ),
+        t(
+            "{rows} records ({format}), {n} used, with {prompts} different prompts",
+            data.rows,
+            data.format,
+            len(data.tokenized),
+            prompts,
+        ),
     ]
     if report.without_pair:
         lines.append(t("  {n} have no preferred response: used only for perplexity and length", report.without_pair))
@@ -232,7 +269,9 @@ def sentences(report: EvaluationReport) -> list[str]:
     return lines
 
 
-_CAPTION = t("Intervals resample whole prompts. A tie counts as half right. n: pairs or responses. A dash: not defined for this data.")
+_CAPTION = t(
+    "Intervals resample whole prompts. A tie counts as half right. n: pairs or responses. A dash: not defined for this data."
+)
 
 
 def table(found: Sequence[Figure], level: float, caption: str = _CAPTION) -> Table:

@@ -140,7 +140,9 @@ def _said(error: Any) -> str:
     if hasattr(error, "possibilities"):
         near = ", ".join(sorted(error.possibilities or ()))
         return t(
-            "No such option: {name}. Did you mean {near}?" if near else "No such option: {name}.", error.option_name, *([near] * bool(near))
+            "No such option: {name}. Did you mean {near}?" if near else "No such option: {name}.",
+            error.option_name,
+            *([near] * bool(near)),
         )
     if hasattr(error, "param_type") and error.param is not None and not error.message:
         missing = "Missing argument {name}." if error.param.param_type_name == "argument" else "Missing option {name}."

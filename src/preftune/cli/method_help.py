@@ -11,9 +11,26 @@ from preftune.errors import UserError
 from preftune.language import speaking, t
 
 ESSENTIAL = (
-    "model", "data", "output", "eval_fraction", "epochs", "prompts_per_step", "tokens_per_microbatch", "max_length", "lr", "lora", "judge",
-    "rounds", "rollout.n", "rollout.prompts", "rollout.max_new_tokens", "method.beta", "method.kl", "method.clip", "method.passes",
-)  # fmt: skip
+    "model",
+    "data",
+    "output",
+    "eval_fraction",
+    "epochs",
+    "prompts_per_step",
+    "tokens_per_microbatch",
+    "max_length",
+    "lr",
+    "lora",
+    "judge",
+    "rounds",
+    "rollout.n",
+    "rollout.prompts",
+    "rollout.max_new_tokens",
+    "method.beta",
+    "method.kl",
+    "method.clip",
+    "method.passes",
+)
 """What most runs set, beside the settings that only this method has."""
 
 
@@ -50,7 +67,12 @@ def show(name: str) -> None:
         widths = [max(cell_len(line[column]) for line in lines) for column in (0, 1)]
         say(t("{title}: {summary}.", t(method.title), t(method.summary)))
         say(t("Each record needs {needs}.\n\nSettings that matter most, with their defaults:", t(method.needs)))
-        say("\n".join(f"  {set_cell_size(key, widths[0])}  {set_cell_size(default, widths[1])}  {doc}" for key, default, doc in lines))
+        say(
+            "\n".join(
+                f"  {set_cell_size(key, widths[0])}  {set_cell_size(default, widths[1])}  {doc}"
+                for key, default, doc in lines
+            )
+        )
         say(t("\nExample:       {command}", f"preftune train {name} {example}"))
         say(t("All settings:  {command}", f"preftune config {name}"))
         say(t("Flags do the same: --lr 1e-5 is lr=1e-5."))

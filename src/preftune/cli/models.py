@@ -19,7 +19,9 @@ GIB = 2**30
 def models(
     language: Annotated[str, typer.Option(help="The language that the model shall speak: en, zh, de and so on.")] = "",
     minutes: Annotated[int, typer.Option(min=0, help="How long a training may take on this computer.")] = 0,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, for programs; all models if no time is given.")] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print JSON, for programs; all models if no time is given.")
+    ] = False,
 ) -> None:
     """Suggest three models, by your language, your time and this computer."""
     from rich.table import Column, Table
@@ -29,7 +31,9 @@ def models(
 
     everything, asks = as_json and not minutes, sys.stdin.isatty() and not as_json
     if asks and not language:
-        language = typer.prompt(spoken(t("Which language shall the model speak? (en, zh, de, ...)")), default=of_environment())
+        language = typer.prompt(
+            spoken(t("Which language shall the model speak? (en, zh, de, ...)")), default=of_environment()
+        )
     if asks and not minutes:
         minutes = typer.prompt(spoken(t("How many minutes may a training take here?")), default=30, type=int)
     language, minutes = (language or of_environment()).strip().lower()[:2], minutes or 30

@@ -24,34 +24,52 @@ def _columns(text: str) -> dict[str, str]:
 
 # ---- reading data
 Files = Annotated[list[str], typer.Argument(metavar="FILE...", help="Records with responses.", show_default=False)]
-Prompts = Annotated[list[str], typer.Option(help="Files with the prompts; responses in them are ignored.", show_default=False)]
+Prompts = Annotated[
+    list[str], typer.Option(help="Files with the prompts; responses in them are ignored.", show_default=False)
+]
 Format = Annotated[str, typer.Option("--format", help="Format of the rows, or auto.")]
 Columns = Annotated[
     dict[str, str] | None,
     typer.Option(
-        "--columns", parser=_columns, metavar="<str>", help="Names of the file's columns: '{prompt: question, completion: reply}'."
+        "--columns",
+        parser=_columns,
+        metavar="<str>",
+        help="Names of the file's columns: '{prompt: question, completion: reply}'.",
     ),
 ]
 OnError = Annotated[
     choices.OnError,
-    typer.Option("--on-error", help="Rows that cannot be used: auto drops up to 1% of all rows, stop allows none, skip drops all."),
+    typer.Option(
+        "--on-error",
+        help="Rows that cannot be used: auto drops up to 1% of all rows, stop allows none, skip drops all.",
+    ),
 ]
 Limit = Annotated[int | None, typer.Option("--limit", min=1, help="Read at most this many rows.")]
 Facts = Annotated[
     str | None,
     typer.Option(
-        "--facts", help="Folder with your documents, or one of them: what they say about a question stands before it.", show_default=False
+        "--facts",
+        help="Folder with your documents, or one of them: what they say about a question stands before it.",
+        show_default=False,
     ),
 ]
 System = Annotated[
     choices.SystemTurns,
-    typer.Option("--system", help="join puts the text of a system turn into the first user turn, if the model's chat template takes none."),
+    typer.Option(
+        "--system",
+        help="join puts the text of a system turn into the first user turn, if the model's chat template takes none.",
+    ),
 ]
 
 # ---- models and sampling
-Model = Annotated[str, typer.Argument(metavar="MODEL", help="A folder, a Hub id, a .gguf file, or smollm2.", show_default=False)]
+Model = Annotated[
+    str, typer.Argument(metavar="MODEL", help="A folder, a Hub id, a .gguf file, or smollm2.", show_default=False)
+]
 AnyModel = Annotated[
-    str, typer.Argument(metavar="MODEL", help="A folder, a Hub id, a .gguf file, smollm2, or https://HOST/v1#MODEL.", show_default=False)
+    str,
+    typer.Argument(
+        metavar="MODEL", help="A folder, a Hub id, a .gguf file, smollm2, or https://HOST/v1#MODEL.", show_default=False
+    ),
 ]
 N = Annotated[int, typer.Option("-n", min=1, help="Responses to each prompt.")]
 Temperature = Annotated[float, typer.Option(min=0, help="0 = greedy decoding.")]
@@ -59,9 +77,13 @@ TopP = Annotated[float, typer.Option(help="Sample from the most likely tokens wi
 MaxNewTokens = Annotated[int, typer.Option(min=1, help="Longest response, in tokens.")]
 Tools = Annotated[
     str | None,
-    typer.Option(help="Tools that the model can call: calculator, python, or your own as file.py:function, separated by commas."),
+    typer.Option(
+        help="Tools that the model can call: calculator, python, or your own as file.py:function, separated by commas."
+    ),
 ]
-Environment = Annotated[str | None, typer.Option(help="What the model talks to over several turns: a class of your own, as file.py:Class.")]
+Environment = Annotated[
+    str | None, typer.Option(help="What the model talks to over several turns: a class of your own, as file.py:Class.")
+]
 MaxTurns = Annotated[int, typer.Option(min=1, help="With --tools or --environment: most turns of the model.")]
 Seed = Annotated[int, typer.Option(min=0, help="Random seed.")]
 Precision = Annotated[choices.Precision, typer.Option(help="auto = bf16 if the hardware supports it.")]
@@ -77,11 +99,14 @@ EvalFraction = MoreThan = Annotated[float | None, typer.Option(min=0, max=1)]
 Output = Annotated[Path, typer.Option(help="Output file: .jsonl or .json, also with .gz.", show_default=False)]
 Level = Annotated[float, typer.Option(min=0.5, max=0.999, help="Confidence level of the intervals.")]
 Language = Annotated[
-    Literal["en", "zh"] | None, typer.Option(help="Language of the page. Default: that of the terminal.", show_default=False)
+    Literal["en", "zh"] | None,
+    typer.Option(help="Language of the page. Default: that of the terminal.", show_default=False),
 ]
 
 
-def like(*functions: Callable[..., Any], without: Sequence[str] = ()) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def like(
+    *functions: Callable[..., Any], without: Sequence[str] = ()
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Give a command the other parameters of Python functions, with their defaults, but `without` some. It gets their values as `**given`.
 
     An option of this file has the name of its parameter: `TopP` is for `top_p`. Others have the type and the default of their parameter.
@@ -89,7 +114,11 @@ def like(*functions: Callable[..., Any], without: Sequence[str] = ()) -> Callabl
     """
 
     def mark(command: Callable[..., None]) -> Callable[..., None]:
-        own = {name: one for name, one in signature(command, eval_str=True).parameters.items() if one.kind is not one.VAR_KEYWORD}
+        own = {
+            name: one
+            for name, one in signature(command, eval_str=True).parameters.items()
+            if one.kind is not one.VAR_KEYWORD
+        }
         made = dict[str, Parameter]()
         for function in functions:
             texts = dict(_TEXT.findall(getdoc(function) or ""))
@@ -112,9 +141,13 @@ _TEXT = re.compile(r"^(\w+): (.+(?:\n  .+)*)", re.MULTILINE)
 def _option(function: Callable[..., Any], parameter: Parameter, text: str | None) -> Any:
     shared = globals().get(parameter.name.title().replace("_", ""))
     if shared is None:
-        hints = get_type_hints(SimpleNamespace(__annotations__={"it": parameter.annotation}), vars(sys.modules[function.__module__]))
+        hints = get_type_hints(
+            SimpleNamespace(__annotations__={"it": parameter.annotation}), vars(sys.modules[function.__module__])
+        )
         kind = str if hints["it"] is Any else Path | None if Path in get_args(hints["it"]) else hints["it"]
-        option = typer.Option(*[f"--{parameter.name.replace('_', '-')}"] * (kind is bool))  # without a second flag for False
+        option = typer.Option(
+            *[f"--{parameter.name.replace('_', '-')}"] * (kind is bool)
+        )  # without a second flag for False
     else:
         kind, option = get_args(shared)
     option = copy(option)
@@ -124,7 +157,12 @@ def _option(function: Callable[..., Any], parameter: Parameter, text: str | None
 
 
 def _reading(
-    *, format: str = "auto", columns: Any = None, on_error: Any = "auto", limit: int | None = None, facts: str | None = None
+    *,
+    format: str = "auto",
+    columns: Any = None,
+    on_error: Any = "auto",
+    limit: int | None = None,
+    facts: str | None = None,
 ) -> None: ...
 
 

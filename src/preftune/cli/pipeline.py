@@ -59,11 +59,15 @@ class PipelineConfig(Section):
 def load(path: Path) -> PipelineConfig:
     """Read a pipeline's file. Raises UserError for mistakes, with file and key."""
     if not path.is_file():
-        raise UserError("no such file", where=str(path), fix="Start from recipes/pipeline.yml; `preftune recipes` writes it.")
+        raise UserError(
+            "no such file", where=str(path), fix="Start from recipes/pipeline.yml; `preftune recipes` writes it."
+        )
     if configfile.peek(path, "stages") is None and any(configfile.peek(path, key) for key in ("use", "model", "data")):
         method = "" if configfile.peek(path, "use") else "METHOD "
         raise UserError(
-            "this is the config of one training, and no pipeline", where=str(path), fix=t("Run preftune train {method}{path}", method, path)
+            "this is the config of one training, and no pipeline",
+            where=str(path),
+            fix=t("Run preftune train {method}{path}", method, path),
         )
     return configfile.load(PipelineConfig, path)
 
@@ -90,7 +94,9 @@ def stages(config: PipelineConfig) -> list[PipelineStage]:
                 if other not in {one.name for one in made}:
                     known = ", ".join(one.name for one in made) or t("none")
                     raise UserError(
-                        t("`stage:{other}` is no earlier stage", other), where=f"stages.{name}", fix=t("Earlier stages: {known}.", known)
+                        t("`stage:{other}` is no earlier stage", other),
+                        where=f"stages.{name}",
+                        fix=t("Earlier stages: {known}.", known),
                     )
                 reads.append(other)
             folder = Path(config.output, other)
@@ -101,7 +107,11 @@ def stages(config: PipelineConfig) -> list[PipelineStage]:
         else:
             settings = {**config.shared, **stage, "output": str(Path(config.output, name))}
             method = str(settings.pop("use", name))
-            words = ["train", method, *(_STAGE.sub(place, f"{key}={json.dumps(value)}") for key, value in settings.items())]
+            words = [
+                "train",
+                method,
+                *(_STAGE.sub(place, f"{key}={json.dumps(value)}") for key, value in settings.items()),
+            ]
         made.append(PipelineStage(name, tuple(words), tuple(dict.fromkeys(reads))))
     return made
 
@@ -125,10 +135,16 @@ def run(config: PipelineConfig, run_command: Callable[[Sequence[str]], int], con
             console.print(t("{title} has changed; its old results are now in {output}", title, aside), soft_wrap=True)
         (output / stage.name).mkdir(parents=True, exist_ok=True)
         _write(output, state, stage.name, {"key": key, "finished": False})
-        console.print(t("\n[bold]{title}[/bold]\npreftune {words}", title, shlex.join(stage.words)), soft_wrap=True, highlight=False)
+        console.print(
+            t("\n[bold]{title}[/bold]\npreftune {words}", title, shlex.join(stage.words)),
+            soft_wrap=True,
+            highlight=False,
+        )
         code = run_command(stage.words)
         if code:
-            console.print(t("Stage {name} did not end. Repeat the same command to go on from there.", stage.name), soft_wrap=True)
+            console.print(
+                t("Stage {name} did not end. Repeat the same command to go on from there.", stage.name), soft_wrap=True
+            )
             return code
         _write(output, state, stage.name, {"key": key, "finished": True})
         gc.collect()  # reference cycles would keep the stage's models in memory
@@ -153,7 +169,9 @@ def _state(output: Path) -> dict[str, Any]:
     except ValueError:
         state = None
     if not isinstance(state, dict):
-        raise UserError("this file is damaged", where=str(path), fix="Remove it: stages whose runs are finished end at once.")
+        raise UserError(
+            "this file is damaged", where=str(path), fix="Remove it: stages whose runs are finished end at once."
+        )
     return state
 
 
@@ -163,7 +181,9 @@ def _write(output: Path, state: dict[str, Any], name: str, value: dict[str, Any]
 
 
 @command("preftune run recipes/pipeline.yml")
-def run_pipeline(file: Annotated[Path, typer.Argument(metavar="FILE", help="File with the stages.", show_default=False)]) -> None:
+def run_pipeline(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="File with the stages.", show_default=False)],
+) -> None:
     """Run a pipeline: trainings and other commands, one after the other. Repeat it to continue; finished stages are skipped."""
     from preftune.cli.console import progress_console
     from preftune.cli.main import run as run_command

@@ -16,7 +16,9 @@ from preftune.language import t
 if TYPE_CHECKING:
     from preftune.data.formats import Dataset
 
-_MODEL = typer.Option(help="A folder, a Hub id, smollm2, or https://HOST/v1#MODEL for an OpenAI-compatible API.", show_default=False)
+_MODEL = typer.Option(
+    help="A folder, a Hub id, smollm2, or https://HOST/v1#MODEL for an OpenAI-compatible API.", show_default=False
+)
 _FILE = typer.Option("--principles", help="File of principles, such as recipes/principles.yml.", show_default=False)
 
 
@@ -24,7 +26,8 @@ _FILE = typer.Option("--principles", help="File of principles, such as recipes/p
 @options.reads_data
 def revise(
     files: Annotated[
-        list[str], typer.Argument(metavar="FILE...", help="Prompts; responses in these files are ignored.", show_default=False)
+        list[str],
+        typer.Argument(metavar="FILE...", help="Prompts; responses in these files are ignored.", show_default=False),
     ],
     model: Annotated[str, _MODEL],
     principles: Annotated[Path, _FILE],
@@ -60,12 +63,22 @@ def revise(
         reasons = reasons_of(line.get("why", "") for line in journal.samples())
         if not whole:
             fix = "Raise --max-new-tokens, or choose another model."
-            raise UserError(t("no record has a whole revision: of the model's answers {reasons}", reasons), where=_name(model), fix=fix)
+            raise UserError(
+                t("no record has a whole revision: of the model's answers {reasons}", reasons),
+                where=_name(model),
+                fix=fix,
+            )
         formats.write(whole, output)
     dropped = t("; left out: {n}", len(made) - len(whole)) if len(whole) < len(made) else ""
     answers = t("; answers that are not whole: {reasons}", reasons) if reasons else ""
     console.print(
-        t("[bold]{output}[/bold]: {n} records, the last revision ranked first{dropped}{answers}", output, len(whole), dropped, answers),
+        t(
+            "[bold]{output}[/bold]: {n} records, the last revision ranked first{dropped}{answers}",
+            output,
+            len(whole),
+            dropped,
+            answers,
+        ),
         soft_wrap=True,
     )
 
@@ -73,21 +86,36 @@ def revise(
 @command("preftune label samples.jsonl --model smollm2 --principles recipes/principles.yml --output labelled.jsonl")
 @options.reads_data
 def label(
-    files: Annotated[list[str], typer.Argument(metavar="FILE...", help="Records with two or more responses each.", show_default=False)],
+    files: Annotated[
+        list[str],
+        typer.Argument(metavar="FILE...", help="Records with two or more responses each.", show_default=False),
+    ],
     output: options.Output,
     model: Annotated[str | None, _MODEL] = None,
     principles: Annotated[Path | None, _FILE] = None,
     by_people: Annotated[
         bool,
-        typer.Option("--by-people", help="Write the questions with the answers that people gave: data that teaches a model to judge."),
+        typer.Option(
+            "--by-people",
+            help="Write the questions with the answers that people gave: data that teaches a model to judge.",
+        ),
     ] = False,
     eval_fraction: Annotated[
         float | None,
-        typer.Option(min=0, max=1, help="With --by-people: leave out the prompts that `preftune evaluate` uses with this --eval-fraction."),
+        typer.Option(
+            min=0,
+            max=1,
+            help="With --by-people: leave out the prompts that `preftune evaluate` uses with this --eval-fraction.",
+        ),
     ] = None,
-    clamp: Annotated[float, typer.Option(min=0, max=0.5, help="Keep probabilities this far from 0 and 1; 0.4 after reasoning.")] = 0.0,
+    clamp: Annotated[
+        float, typer.Option(min=0, max=0.5, help="Keep probabilities this far from 0 and 1; 0.4 after reasoning.")
+    ] = 0.0,
     one_order: Annotated[
-        bool, typer.Option("--one-order", help="Ask about each pair once, in a random order: half the questions, noisier labels.")
+        bool,
+        typer.Option(
+            "--one-order", help="Ask about each pair once, in a random order: half the questions, noisier labels."
+        ),
     ] = False,
     seed: options.Seed = 0,
     precision: options.Precision = "auto",
@@ -120,21 +148,36 @@ def label(
     read = _read(formats.read, files, **reading)
     count = sum(math.comb(len(one.responses), 2) for one in read.examples) * (1 if one_order else 2)
     if not count:
-        raise UserError("no record has two responses to compare", where=files[0], fix="Sample several with `preftune sample MODEL -n 4`.")
+        raise UserError(
+            "no record has two responses to compare",
+            where=files[0],
+            fix="Sample several with `preftune sample MODEL -n 4`.",
+        )
     console = progress_console()
     header = {"labels": 1, "seed": seed, "one_order": one_order, **_facts(read, model, principles)}
-    with partial(output, header) as journal, open_chat(model, Sampling(512, 0.0), precision=precision, console=console) as chat:
+    with (
+        partial(output, header) as journal,
+        open_chat(model, Sampling(512, 0.0), precision=precision, console=console) as chat,
+    ):
         how: dict[str, Any] = {"name": _name(model), "clamp": clamp, "both_orders": not one_order, "seed": seed}
         labelling = lambda **progress: run(read.examples, chat, written, journal, **how, **progress)
         made = work_through(labelling, console, "questions", count)
         if not made.examples:
-            raise UserError("the model answered none of the questions with (A) or (B)", where=model, fix="Change `comparison`.")
+            raise UserError(
+                "the model answered none of the questions with (A) or (B)", where=model, fix="Change `comparison`."
+            )
         formats.write(made.examples, output)
     unclear = t(", {n} without a clear answer", made.unclear) if made.unclear else ""
     orders = t("each pair was asked in one order only" if one_order else "both orders are averaged")
     bias = t("(A) was preferred in {share:.0%} of the answers; {orders}", made.prefers_first, orders)
     console.print(
-        t("[bold]{output}[/bold]: {pairs} pairs labelled{unclear}; {bias}", output, made.pairs - made.unclear, unclear, bias),
+        t(
+            "[bold]{output}[/bold]: {pairs} pairs labelled{unclear}; {bias}",
+            output,
+            made.pairs - made.unclear,
+            unclear,
+            bias,
+        ),
         soft_wrap=True,
     )
 
@@ -153,7 +196,8 @@ def _teach(files: list[str], output: Path, eval_fraction: float | None, reading:
     formats.write(asked, output)
     how = t("Learn them with `preftune train sft`, or with `preftune train grpo ... judge=final_answer`.")
     progress_console().print(
-        t("[bold]{output}[/bold]: {n} questions, each pair in both orders. {how}", output, len(asked), how), soft_wrap=True
+        t("[bold]{output}[/bold]: {n} questions, each pair in both orders. {how}", output, len(asked), how),
+        soft_wrap=True,
     )
 
 

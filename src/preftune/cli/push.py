@@ -14,7 +14,9 @@ from preftune.language import t
 
 @command("preftune push runs/dpo my-name/my-model", "preftune push runs/dpo/final my-name/my-model --private")
 def push(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A run, or the folder of a model.", show_default=False)],
+    folder: Annotated[
+        Path, typer.Argument(metavar="FOLDER", help="A run, or the folder of a model.", show_default=False)
+    ],
     repo: Annotated[str, typer.Argument(metavar="REPO", help="Name on the Hub: owner/name.", show_default=False)],
     private: Annotated[bool, typer.Option("--private", help="Make a new repository private.")] = False,
 ) -> None:
@@ -42,10 +44,20 @@ def push(
     try:
         url = api.create_repo(repo, private=private or None, exist_ok=True)
         left = [".*", CARD, TRAINED_ON]  # the last tells whoever has a prompt whether the model learned it
-        api.upload_folder(repo_id=url.repo_id, folder_path=model, commit_message="Upload model trained with Preftune", ignore_patterns=left)
+        api.upload_folder(
+            repo_id=url.repo_id,
+            folder_path=model,
+            commit_message="Upload model trained with Preftune",
+            ignore_patterns=left,
+        )
         if (model / CARD).is_file():
             text = on_the_hub((model / CARD).read_text(encoding="utf-8"), url.repo_id, score_formula(model))
-            api.upload_file(repo_id=url.repo_id, path_or_fileobj=text.encode(), path_in_repo=CARD, commit_message="Upload its model card")
+            api.upload_file(
+                repo_id=url.repo_id,
+                path_or_fileobj=text.encode(),
+                path_in_repo=CARD,
+                commit_message="Upload its model card",
+            )
     except (HTTPError, HFValidationError, OSError) as error:
         why = getattr(error, "server_message", None) or (str(error).strip() or type(error).__name__).splitlines()[0]
         fix = way_on(error, repo) or "Check the name and the rights of your token."

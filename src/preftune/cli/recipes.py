@@ -22,7 +22,14 @@ def recipes(folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new
     if folder.exists():
         raise UserError("this exists already", where=str(folder), fix="Name a new folder: preftune recipes FOLDER")
     shutil.copytree(_installed(), folder, ignore=shutil.ignore_patterns("__pycache__"))
-    say(t("{folder} has {n} files. Try one: preftune train {file}", folder, len(list(folder.iterdir())), folder / "sft.yaml"))
+    say(
+        t(
+            "{folder} has {n} files. Try one: preftune train {file}",
+            folder,
+            len(list(folder.iterdir())),
+            folder / "sft.yaml",
+        )
+    )
 
 
 def _installed() -> Path:

@@ -15,7 +15,10 @@ from preftune.cli.commands import command
 def report(
     runs: Annotated[list[Path], typer.Argument(metavar="RUN...", help="Folders of runs.", show_default=False)],
     output: Annotated[
-        Path | None, typer.Option(help="File for the comparison of several runs. Default: comparison.html beside them.", show_default=False)
+        Path | None,
+        typer.Option(
+            help="File for the comparison of several runs. Default: comparison.html beside them.", show_default=False
+        ),
     ] = None,
     language: options.Language = None,
 ) -> None:

@@ -85,22 +85,42 @@ def sample(
 
     require_one_process("preftune sample")
     model, world = (model.model, model.environment) if isinstance(model, _WithEnvironment) else (model, None)
-    sampling = Sampling(max_new_tokens, temperature, top_p, top_k, min_p, repetition_penalty, tuple(stop), _named(logits, vllm))
+    sampling = Sampling(
+        max_new_tokens, temperature, top_p, top_k, min_p, repetition_penalty, tuple(stop), _named(logits, vllm)
+    )
     console = progress_console()
     with explained(), results_in(output) as path, ExitStack() as stack:
         if vllm is not None:
             require_temperature(temperature)
         every_row = world is not None and world.reads_rows
-        how: dict[str, Any] = {"format": format, "columns": columns, "on_error": on_error, "limit": limit, "facts": facts}
+        how: dict[str, Any] = {
+            "format": format,
+            "columns": columns,
+            "on_error": on_error,
+            "limit": limit,
+            "facts": facts,
+        }
         found = dataset(prompts, prompts=True, every_row=every_row, images=world is None or vllm is None, **how)
-        console.print(t("{n} prompts read as {format}, {responses} responses each", len(found.examples), found.format, n), soft_wrap=True)
+        console.print(
+            t("{n} prompts read as {format}, {responses} responses each", len(found.examples), found.format, n),
+            soft_wrap=True,
+        )
         if isinstance(model, str) and "://" in model:
             if sampling != Sampling(max_new_tokens, temperature) or vllm is not None or world is not None:
-                raise UserError("a model behind an API takes no other settings than temperature and max_new_tokens", where="sampling")
+                raise UserError(
+                    "a model behind an API takes no other settings than temperature and max_new_tokens",
+                    where="sampling",
+                )
             answered = ask(
-                model, found.examples, path,
-                n=n, temperature=temperature, max_new_tokens=max_new_tokens, seed=seed, precision=precision,
-            )  # fmt: skip
+                model,
+                found.examples,
+                path,
+                n=n,
+                temperature=temperature,
+                max_new_tokens=max_new_tokens,
+                seed=seed,
+                precision=precision,
+            )
             return Records(tuple(answered), dropped=found.dropped)
         signals = stack.enter_context(GracefulStop())
         if isinstance(model, Policy):
@@ -109,7 +129,15 @@ def sample(
             device = find_device()
             compute = compute_dtype(precision, device)
             responder = stack.enter_context(
-                Responder(os.fspath(model), compute=compute, device=device, cache_gb=cache_gb, console=console, vllm=vllm, system=system)
+                Responder(
+                    os.fspath(model),
+                    compute=compute,
+                    device=device,
+                    cache_gb=cache_gb,
+                    console=console,
+                    vllm=vllm,
+                    system=system,
+                )
             )
         usable, refused = responder.tokenizer.readable(found.examples, on_error)
         for notice in (*refused, *responder.tokenizer.about_prompts(usable)):
@@ -125,12 +153,22 @@ def sample(
 
         def open_sampler() -> tuple[Sampler, ChatTokenizer]:
             sampler, tokenizer = responder.open()
-            return sampler if world is None else Conversations(sampler, tokenizer, world, usable, together=AT_ONCE), tokenizer
+            return sampler if world is None else Conversations(
+                sampler, tokenizer, world, usable, together=AT_ONCE
+            ), tokenizer
 
         examples = sample_to_file(
-            path, usable, n, sampling, seed,
-            facts=known, source=responder.model, open_sampler=open_sampler, console=console, stop=signals,
-        )  # fmt: skip
+            path,
+            usable,
+            n,
+            sampling,
+            seed,
+            facts=known,
+            source=responder.model,
+            open_sampler=open_sampler,
+            console=console,
+            stop=signals,
+        )
         if not isinstance(model, Policy):
             responder.compare()
     return Records(tuple(examples), dropped=found.dropped)
@@ -192,14 +230,22 @@ def sample_command(
     model: options.AnyModel,
     prompts: options.Prompts,
     output: options.Output,
-    logits: Annotated[str | None, typer.Option(help="A function of your own, file.py:function, that changes the logits.")] = None,
-    stop: Annotated[list[str] | None, typer.Option(help="A text that ends a response and is removed from it; can be repeated.")] = None,
+    logits: Annotated[
+        str | None, typer.Option(help="A function of your own, file.py:function, that changes the logits.")
+    ] = None,
+    stop: Annotated[
+        list[str] | None, typer.Option(help="A text that ends a response and is removed from it; can be repeated.")
+    ] = None,
     tools: options.Tools = None,
     engine: Annotated[Literal["local", "vllm"], typer.Option(help="local, or vllm to start a vLLM server.")] = "local",
     vllm_python: Annotated[str | None, typer.Option(help="Python that has vLLM installed, if not this one.")] = None,
-    vllm_url: Annotated[list[str] | None, typer.Option(help="A running vLLM server that serves MODEL; can be repeated.")] = None,
+    vllm_url: Annotated[
+        list[str] | None, typer.Option(help="A running vLLM server that serves MODEL; can be repeated.")
+    ] = None,
     vllm_remote: Annotated[bool, typer.Option(help="Allow --vllm-url on other machines, without encryption.")] = False,
-    vllm_argument: Annotated[list[str] | None, typer.Option(help="An argument for `vllm serve`; can be repeated.")] = None,
+    vllm_argument: Annotated[
+        list[str] | None, typer.Option(help="An argument for `vllm serve`; can be repeated.")
+    ] = None,
     **given: Any,
 ) -> None:
     """Sample N responses to each prompt and write them as records with log-probabilities. A stopped command continues."""
@@ -207,11 +253,22 @@ def sample_command(
     server = _vllm(engine, vllm_python, vllm_url, vllm_remote, vllm_argument)
     from preftune.cli.console import progress_console
 
-    converse(model, prompts, tools=tools.split(",") if tools else (), stop=stop or (), logits=logits, output=output, vllm=server, **given)
+    converse(
+        model,
+        prompts,
+        tools=tools.split(",") if tools else (),
+        stop=stop or (),
+        logits=logits,
+        output=output,
+        vllm=server,
+        **given,
+    )
     progress_console().print(f"[bold]{output}[/bold]", soft_wrap=True)
 
 
-def _vllm(engine: str, python: str | None, urls: list[str] | None, remote: bool, arguments: list[str] | None) -> VllmConfig | None:
+def _vllm(
+    engine: str, python: str | None, urls: list[str] | None, remote: bool, arguments: list[str] | None
+) -> VllmConfig | None:
     """The server's settings, or None for the local engine."""
     from preftune.config import file as configfile
     from preftune.config.rollout import VllmConfig

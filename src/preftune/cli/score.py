@@ -49,7 +49,9 @@ def score(
     with explained(), results_in(output) as path:
         examples = dataset(data, format=format, columns=columns, on_error=on_error, limit=limit, images=True).examples
         if not isinstance(judge, Reward):
-            judge = load_reward(judge, precision=precision, max_length=max_length, tokens_per_microbatch=tokens_per_microbatch)
+            judge = load_reward(
+                judge, precision=precision, max_length=max_length, tokens_per_microbatch=tokens_per_microbatch
+            )
         with partial(path, header(examples, judge.opened)) as journal:
             scoring = lambda **progress: score_all(examples, judge.opened.judge, journal, attribute, **progress)
             scored = work_through(scoring, console, "records", len(examples))

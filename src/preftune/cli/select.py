@@ -31,7 +31,9 @@ app = Commands(
     ),
 )
 
-Samples = Annotated[list[str], typer.Argument(metavar="FILE...", help="Records with scored responses.", show_default=False)]
+Samples = Annotated[
+    list[str], typer.Argument(metavar="FILE...", help="Records with scored responses.", show_default=False)
+]
 By = Annotated[str | None, typer.Option(help="Attribute to use, if responses have scores for several.")]
 
 
@@ -64,7 +66,9 @@ def top(
 def vote(
     files: Samples,
     output: options.Output,
-    weighted: Annotated[bool, typer.Option("--weighted", help="Weigh each vote by the response's score, from 0 to 1.")] = False,
+    weighted: Annotated[
+        bool, typer.Option("--weighted", help="Weigh each vote by the response's score, from 0 to 1.")
+    ] = False,
     by: By = None,
     **reading: Any,
 ) -> None:
@@ -124,14 +128,18 @@ def rso(
 def pairs(
     files: Samples,
     output: options.Output,
-    how: Annotated[str, typer.Option(help=t("Which responses to pair: {pairings}.", ", ".join(PAIRINGS)))] = "first_round",
+    how: Annotated[
+        str, typer.Option(help=t("Which responses to pair: {pairings}.", ", ".join(PAIRINGS)))
+    ] = "first_round",
     seed: options.Seed = 0,
     by: By = None,
     **reading: Any,
 ) -> None:
     """Make pairs of a better and a worse response, for DPO and reward models. Ties are left out."""
     if how not in PAIRINGS:
-        raise UserError(t("unknown pairing {how!r}", how), where="--how", fix=t("Known: {pairings}.", ", ".join(PAIRINGS)))
+        raise UserError(
+            t("unknown pairing {how!r}", how), where="--how", fix=t("Known: {pairings}.", ", ".join(PAIRINGS))
+        )
     examples = _read(files, output, reading)
     none = "The responses to each prompt have equal scores: sample more of them, or score them with a finer judge."
     if all(len(example.responses) < 2 for example in examples):
@@ -139,7 +147,9 @@ def pairs(
     _write(selection.pairs(examples, how, seed, by), output, none)
 
 
-def _read(files: Sequence[str], output: Path, reading: dict[str, Any], *, of_a_prompt: bool = True) -> Sequence[Example]:
+def _read(
+    files: Sequence[str], output: Path, reading: dict[str, Any], *, of_a_prompt: bool = True
+) -> Sequence[Example]:
     """The records. For a choice among the responses `of_a_prompt`, those in rows of their own, as of several models, are put together."""
     from preftune.runs.distributed import require_one_process
 
@@ -153,20 +163,34 @@ def _read(files: Sequence[str], output: Path, reading: dict[str, Any], *, of_a_p
     return joined
 
 
-def _write(selected: Selected, output: Path, if_none: str = "The file has no responses: sample some with `preftune sample`.") -> None:
+def _write(
+    selected: Selected, output: Path, if_none: str = "The file has no responses: sample some with `preftune sample`."
+) -> None:
     """Write the records, and print how many responses were kept and how their scores changed. `if_none` is the advice if none was kept."""
     total, kept = len(selected.before), len(selected.after)
     if not selected.examples:
         raise UserError(t("none of {total} responses was kept", total + selected.unscored), fix=if_none)
     formats.write(selected.examples, output)
-    checkable = [example for example in selected.examples if example.reference_answer is not None and len(example.responses) == 1]
-    lines = [t("kept {n} of {all} responses ({share:.0%}) in {records} records", kept, total, kept / total, len(selected.examples))]
+    checkable = [
+        example for example in selected.examples if example.reference_answer is not None and len(example.responses) == 1
+    ]
+    lines = [
+        t(
+            "kept {n} of {all} responses ({share:.0%}) in {records} records",
+            kept,
+            total,
+            kept / total,
+            len(selected.examples),
+        )
+    ]
     for line, scores in (("scores before: {figures}", selected.before), ("scores after: {figures}", selected.after)):
         figures = {"mean": scores.mean(), "min": scores.min(), "median": np.median(scores), "max": scores.max()}
         lines.append(t(line, listed(t(key) + f" {value:.4g}" for key, value in figures.items())))
     if checkable:
         right = sum(final_answer(example, example.responses[0]) for example in checkable)
-        lines.append(t("final answers: {n:.0f} of {all} are right ({share:.1%})", right, len(checkable), right / len(checkable)))
+        lines.append(
+            t("final answers: {n:.0f} of {all} are right ({share:.1%})", right, len(checkable), right / len(checkable))
+        )
     if selected.unscored:
         lines.append(t("ignored {n} responses without a score", selected.unscored))
     if selected.prompts_without:

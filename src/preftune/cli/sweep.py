@@ -65,7 +65,9 @@ def trials(words: Sequence[str]) -> tuple[Path, list[Trial]]:
         else:
             fixed.append(word)
     if not varied:
-        raise UserError("no setting has several values", fix="Write them with commas: preftune sweep dpo.yaml lr=1e-6,5e-6,1e-5")
+        raise UserError(
+            "no setting has several values", fix="Write them with commas: preftune sweep dpo.yaml lr=1e-6,5e-6,1e-5"
+        )
     combinations = [dict(zip(varied, values, strict=True)) for values in product(*varied.values())]
     folder = Path(output or f"{resolve([*fixed, *_words(combinations[0])])[1].output}-sweep")
     made = []
@@ -81,7 +83,10 @@ def trials(words: Sequence[str]) -> tuple[Path, list[Trial]]:
 def must_hold_out(data: Any, fraction: float | None) -> None:
     """Raise UserError where the runs of a sweep would have no held-out records."""
     if not data and not fraction:
-        raise UserError("a sweep compares its runs on held-out records, and there are none", fix="Add eval_fraction=0.1 or eval_data=FILE.")
+        raise UserError(
+            "a sweep compares its runs on held-out records, and there are none",
+            fix="Add eval_fraction=0.1 or eval_data=FILE.",
+        )
 
 
 def split(value: str) -> list[str]:
@@ -119,7 +124,10 @@ def is_finished(trial: Trial) -> bool:
     now = run.model_copy(update={"config": trial.config.model_dump(mode="json")})
     files = [Path(name) for names in run.data for name in names.split(", ")]
     newest = max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
-    return not any(changes(as_today(type(trial.config), run), now, MAY_CHANGE)) and newest < (trial.folder / RUN_FILE).stat().st_mtime
+    return (
+        not any(changes(as_today(type(trial.config), run), now, MAY_CHANGE))
+        and newest < (trial.folder / RUN_FILE).stat().st_mtime
+    )
 
 
 def gpus(configs: Sequence[RunConfig]) -> list[str]:
@@ -165,10 +173,18 @@ class Sweep:
                     number, trial = waiting.pop(0)
                     title = t("{number} of {all}: {name}", number, len(every), trial.title)
                     if is_finished(trial):
-                        self.console.print(t("{title} is finished", title), soft_wrap=True, highlight=False, markup=False)
+                        self.console.print(
+                            t("{title} is finished", title), soft_wrap=True, highlight=False, markup=False
+                        )
                         continue
-                    where = t(" on GPU {gpu}; it prints to {folder}/output.txt", free[0], trial.folder) if free[0] is not None else ""
-                    self.console.print("\n" + title + where, soft_wrap=True, highlight=False, markup=False, style="bold")
+                    where = (
+                        t(" on GPU {gpu}; it prints to {folder}/output.txt", free[0], trial.folder)
+                        if free[0] is not None
+                        else ""
+                    )
+                    self.console.print(
+                        "\n" + title + where, soft_wrap=True, highlight=False, markup=False, style="bold"
+                    )
                     process = self.start(trial, free[0])
                     if self.stopped:  # while it was being started
                         process.send_signal(self.stopped)
@@ -178,7 +194,9 @@ class Sweep:
                     if (code := process.poll()) is not None:
                         del self.running[place]
                         failed |= {trial.title: code} if code else {}
-                        self.stopped = self.stopped or {EXIT_SIGINT: signal.SIGINT, EXIT_SIGTERM: signal.SIGTERM}.get(code, 0)
+                        self.stopped = self.stopped or {EXIT_SIGINT: signal.SIGINT, EXIT_SIGTERM: signal.SIGTERM}.get(
+                            code, 0
+                        )
                 time.sleep(PAUSE)
         return failed
 
@@ -208,8 +226,14 @@ def sweep(words: Sequence[str], console: Console, begin: Callable[[Trial, str | 
     under_way = Sweep(console, begin)
     failed = under_way.run(every, places or [None])
     for title, code in failed.items():
-        ended = {EXIT_NONFINITE: "{run} became unstable", EXIT_SIGINT: "{run} was stopped", EXIT_SIGTERM: "{run} was stopped"}
-        console.print(t(ended.get(code, "{run} failed"), title), soft_wrap=True, highlight=False, markup=False, style="yellow")
+        ended = {
+            EXIT_NONFINITE: "{run} became unstable",
+            EXIT_SIGINT: "{run} was stopped",
+            EXIT_SIGTERM: "{run} was stopped",
+        }
+        console.print(
+            t(ended.get(code, "{run} failed"), title), soft_wrap=True, highlight=False, markup=False, style="yellow"
+        )
     if under_way.stopped:
         console.print("Repeat the same command to go on from there.", soft_wrap=True)
         return EXIT_SIGINT if under_way.stopped == signal.SIGINT else EXIT_SIGTERM
@@ -239,7 +263,9 @@ def tell(folder: Path, every: Sequence[Trial]) -> None:
             table = Table(*varied, t("held-out {metric}", t(ranked.metric)), *behind, box=None, pad_edge=False)
             for result in ranked.results:
                 settings = by_folder[runs[result.name].folder].settings
-                table.add_row(*(settings[name] for name in varied), ranked.shown(result), *(ranked.behind(result) for _ in behind))
+                table.add_row(
+                    *(settings[name] for name in varied), ranked.shown(result), *(ranked.behind(result) for _ in behind)
+                )
             results_console(highlight=False, markup=False).print(table)
             say(ranked.sentence())
         if not ranked.seeds:

@@ -44,7 +44,13 @@ def train(words: Words = None) -> None:
 
         raise typer.Exit(resolve_name(ON_A_CLUSTER)(words or [], config, progress_console()))
     if os.environ.get("RANK", "0") == "0":  # at once: PyTorch takes seconds to load
-        line = t("{name}: {model} learns from {data}. Output: {output}", name, config.model, ", ".join(config.data.path), config.output)
+        line = t(
+            "{name}: {model} learns from {data}. Output: {output}",
+            name,
+            config.model,
+            ", ".join(config.data.path),
+            config.output,
+        )
         progress_console().print(line, soft_wrap=True, markup=False)
     from preftune.methods import find
     from preftune.training.usable import require_usable
@@ -82,12 +88,17 @@ def check(words: Words = None) -> None:
     "preftune plan recipes/dpo.yaml lora.rank=16 gpus=1 gpu_memory=24",
     **_TAKES_SETTINGS,
 )
-def plan(words: Words = None, as_json: Annotated[bool, typer.Option("--json", help="Print it as JSON, for programs.")] = False) -> None:
+def plan(
+    words: Words = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print it as JSON, for programs.")] = False,
+) -> None:
     """Say how much memory and time a run will take, and which settings fit: here, or on GPUs given as gpus=8 gpu_memory=80."""
     from preftune.cli.words import joined
 
     named = {word.lstrip("-").partition("=")[0]: word for word in joined(words or [])}
-    about: dict[str, str] = {key: named.pop(key).partition("=")[2] for key in ("gpus", "gpu_memory", "gpu_tflops") if key in named}
+    about: dict[str, str] = {
+        key: named.pop(key).partition("=")[2] for key in ("gpus", "gpu_memory", "gpu_tflops") if key in named
+    }
     name, config = resolve(list(named.values()), start=True)
     from preftune.cli.console import results_console
     from preftune.training.plan import forecast, machine_of

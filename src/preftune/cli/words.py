@@ -27,12 +27,17 @@ def parse(words: Sequence[str]) -> tuple[str, Path | None, list[str]]:
     words = [word.removeprefix("--config=") for word in joined(words)]
     overrides = [word for word in words if is_setting(word)]
     rest = [word for word in words if not is_setting(word)]
-    configs = [word for word in rest if word.endswith((".yaml", ".yml", ".json")) or (os.sep in word and not is_code(word))]
+    configs = [
+        word for word in rest if word.endswith((".yaml", ".yml", ".json")) or (os.sep in word and not is_code(word))
+    ]
     names = [word for word in rest if word not in configs]
     if "=" in words:
         raise UserError("there are spaces around a `=`", fix="Write settings without them: key=value.")
     if data := next((word for word in names if "." in word and not is_code(word)), None):
-        raise UserError(t("{data} is neither a method nor a config file", data), fix=t("If it is your data, write data={data}.", data))
+        raise UserError(
+            t("{data} is neither a method nor a config file", data),
+            fix=t("If it is your data, write data={data}.", data),
+        )
     for what, given in (
         ("there are two config files: {first} and {second}", configs),
         ("there are two methods: {first} and {second}", names),
@@ -82,7 +87,11 @@ def given(setting: str, path: Path | None, overrides: Sequence[str]) -> str | No
 def settings(words: Sequence[str]) -> list[str]:
     """The arguments of a command that takes settings alone. Raises UserError for anything else."""
     if wrong := [word for word in joined(words) if not is_setting(word)]:
-        fix = t("If it is your data, write data={data}.", wrong[0]) if "." in wrong[0] else "Write settings as key=value or --key value."
+        fix = (
+            t("If it is your data, write data={data}.", wrong[0])
+            if "." in wrong[0]
+            else "Write settings as key=value or --key value."
+        )
         raise UserError(t("{word!r} is no setting", wrong[0]), fix=fix)
     return joined(words)
 

@@ -35,7 +35,20 @@ def train(folder: Path, data: str) -> Path:
 
 def compare(folder: Path, *words: str, prompts: str = "held-out") -> side_by_side.SideBySide:
     assert (
-        run(["compare", str(folder / "run"), "--prompts", prompts, "--output", str(folder / "out"), "--max-new-tokens", "4", *words]) == 0
+        run(
+            [
+                "compare",
+                str(folder / "run"),
+                "--prompts",
+                prompts,
+                "--output",
+                str(folder / "out"),
+                "--max-new-tokens",
+                "4",
+                *words,
+            ]
+        )
+        == 0
     )
     found = side_by_side.read(folder / "out")
     assert found is not None and found.finished
@@ -51,20 +64,32 @@ def test_a_model_is_asked_what_it_was_not_trained_on(
     train(tmp_path, data)
     measured = list[str]()
     evaluate = before_after.evaluate
-    monkeypatch.setattr(before_after, "evaluate", lambda request, *rest: measured.append(request.precision) or evaluate(request, *rest))
+    monkeypatch.setattr(
+        before_after, "evaluate", lambda request, *rest: measured.append(request.precision) or evaluate(request, *rest)
+    )
     found = compare(tmp_path, "--precision", "bf16")
     assert measured == ["fp32"], "rounding would hide what a short training changed"
     prompts = {formats.prompt_key(one) for one in formats.read(data).examples}
     held_out = split(formats.read(data).examples, 0.2)[1]
-    assert len(found.asked) == len(set(map(formats.prompt_key, held_out))) == found.written / 2 and found.models == ("model", "run")
-    assert "people that it was not trained on" in capsys.readouterr().out and found.facts["leaning"]["n"] == len(held_out)
+    assert len(found.asked) == len(set(map(formats.prompt_key, held_out))) == found.written / 2 and found.models == (
+        "model",
+        "run",
+    )
+    assert "people that it was not trained on" in capsys.readouterr().out and found.facts["leaning"]["n"] == len(
+        held_out
+    )
     assert found.facts["invented"].keys() == {one.id for one in found.asked}
     again = compare(tmp_path, "--precision", "bf16", prompts=data)
-    assert again.facts["left_out"] == len(prompts) - len(found.asked) and {one.id for one in again.asked} == {one.id for one in found.asked}
+    assert again.facts["left_out"] == len(prompts) - len(found.asked) and {one.id for one in again.asked} == {
+        one.id for one in found.asked
+    }
     Path(data).write_text("".join(Path(data).read_text().splitlines(keepends=True)[1:]))
     (tmp_path / "run" / "trained_on.json").unlink()  # as runs of releases until 82972ff
     (tmp_path / "run" / "final" / "trained_on.json").unlink()
-    assert run(["compare", str(tmp_path / "run"), "--prompts", "held-out"]) == 2 and "has changed since this run" in capsys.readouterr().err
+    assert (
+        run(["compare", str(tmp_path / "run"), "--prompts", "held-out"]) == 2
+        and "has changed since this run" in capsys.readouterr().err
+    )
 
 
 @pytest.mark.long
@@ -76,7 +101,11 @@ def test_judgements_that_were_made_since_the_training_count_as_new(tmp_path: Pat
     learned = from_ranges(next(iter(manifest.judgements.values())))
     said, _ = counted(engine)
     seen = {json.dumps(one.item.prompt) for one in said if one.id in learned}
-    add_items(engine, add_task(engine, "more", "pair"), items_of(formats.read("sample:hh_pairs", limit=63).examples[60:], "pair"))
+    add_items(
+        engine,
+        add_task(engine, "more", "pair"),
+        items_of(formats.read("sample:hh_pairs", limit=63).examples[60:], "pair"),
+    )
     found = compare(tmp_path, "--judge", "length")
     asked = {json.dumps(one.prompt) for one in found.asked}
     assert asked and not asked & seen and asked | seen == {json.dumps(one.item.prompt) for one in said}

@@ -35,7 +35,9 @@ def lines(path: Path, rows: Sequence[Any]) -> str:
 
 
 def answered(path: Path, answer: Callable[[int], str]) -> str:
-    return lines(path, [{**row, "completion": [{"role": "assistant", "content": answer(n)}]} for n, row in enumerate(PROMPTS)])
+    return lines(
+        path, [{**row, "completion": [{"role": "assistant", "content": answer(n)}]} for n, row in enumerate(PROMPTS)]
+    )
 
 
 class Chooser:
@@ -44,7 +46,9 @@ class Chooser:
     def __init__(self, position_only: bool = False, most: int = 10**6) -> None:
         self.position_only, self.most, self.asked = position_only, most, list[str]()
 
-    def prefers_a(self, questions: Sequence[str], should_stop: Callable[[], bool]) -> Iterator[tuple[int, float | None]]:
+    def prefers_a(
+        self, questions: Sequence[str], should_stop: Callable[[], bool]
+    ) -> Iterator[tuple[int, float | None]]:
         for n, question in enumerate(questions):
             if len(self.asked) == self.most:
                 raise UserError("the judge does not answer")
@@ -52,7 +56,9 @@ class Chooser:
             a, b = question.split("(A)]")[1].split("(B)]")
             yield n, 1.0 if self.position_only or a.count("*") > b.count("*") else 0.0
 
-    def replies(self, conversations: Sequence[Any], seed: int, should_stop: Callable[[], bool]) -> Iterator[tuple[int, Reply]]:
+    def replies(
+        self, conversations: Sequence[Any], seed: int, should_stop: Callable[[], bool]
+    ) -> Iterator[tuple[int, Reply]]:
         for n, turns in enumerate(conversations):
             self.asked.append(turns[-1].content)
             yield n, Reply(f"an answer to {turns[-1].content}")
@@ -74,7 +80,18 @@ def judged_by(monkeypatch: pytest.MonkeyPatch) -> Callable[[Chooser], None]:
 def test_two_models_answer_and_a_rule_judges(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     models = [str(tiny.save(tmp_path / name / "final", seed=seed)) for seed, name in enumerate(("old", "new"))]
     prompts, output = lines(tmp_path / "prompts.jsonl", PROMPTS), tmp_path / "out"
-    command = ["compare", *models, "--prompts", prompts, "--judge", "length", "--output", str(output), "--max-new-tokens", "8"]
+    command = [
+        "compare",
+        *models,
+        "--prompts",
+        prompts,
+        "--judge",
+        "length",
+        "--output",
+        str(output),
+        "--max-new-tokens",
+        "8",
+    ]
     assert run(command) == 0
     first = json.loads((output / "comparison.json").read_text())
     assert first["comparisons"] == 12 and list(first["models"]) == ["old", "new"]
@@ -95,7 +112,10 @@ def test_two_models_answer_and_a_rule_judges(tmp_path: Path, capsys: pytest.Capt
 
 
 def test_a_language_model_chooses_in_both_orders(tmp_path: Path, judged_by: Callable[[Chooser], None]) -> None:
-    files = [answered(tmp_path / "a.jsonl", lambda n: "*" * (n % 4 + 1)), answered(tmp_path / "b.jsonl", lambda n: "*" * 3)]
+    files = [
+        answered(tmp_path / "a.jsonl", lambda n: "*" * (n % 4 + 1)),
+        answered(tmp_path / "b.jsonl", lambda n: "*" * 3),
+    ]
     judged_by(chooser := Chooser(most=9))
     with pytest.raises(UserError, match="does not answer"):
         preftune.compare(files, PROMPTS, "http://judge/v1#m", output=tmp_path / "out")
@@ -111,7 +131,9 @@ def test_a_language_model_chooses_in_both_orders(tmp_path: Path, judged_by: Call
 
 def test_answers_from_an_api_are_paid_for_once(tmp_path: Path, judged_by: Callable[[Chooser], None]) -> None:
     class Ending(Chooser):
-        def replies(self, conversations: Sequence[Any], seed: int, should_stop: Callable[[], bool]) -> Iterator[tuple[int, Reply]]:
+        def replies(
+            self, conversations: Sequence[Any], seed: int, should_stop: Callable[[], bool]
+        ) -> Iterator[tuple[int, Reply]]:
             yield from itertools.islice(super().replies(conversations, seed, should_stop), 5)
             raise UserError("the server does not answer")
 
@@ -128,11 +150,15 @@ def test_thoughts_do_not_make_an_answer_longer(tmp_path: Path, judged_by: Callab
     """The judge does not see them, so that they say nothing about its taste for length."""
     thoughtful = answered(tmp_path / "a.jsonl", lambda n: f"<think>{'hm ' * 50}</think>*")
     judged_by(Chooser())
-    result = preftune.compare([thoughtful, answered(tmp_path / "b.jsonl", lambda n: "**")], PROMPTS, "http://judge/v1#m", output=tmp_path)
+    result = preftune.compare(
+        [thoughtful, answered(tmp_path / "b.jsonl", lambda n: "**")], PROMPTS, "http://judge/v1#m", output=tmp_path
+    )
     assert result.standings.longer_wins.value == 1 and result["a", "b"].longer == 0
 
 
-def test_small_models_judge_each_other_and_are_compared_with_people(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_small_models_judge_each_other_and_are_compared_with_people(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     model = str(tiny.save(tmp_path / "model"))
     files = [answered(tmp_path / f"{name}.jsonl", lambda n, name=name: f"{name} {n}") for name in "ab"]  # type: ignore[misc]
     result = preftune.compare(files, PROMPTS[:3], model, output=tmp_path / "out")
@@ -178,15 +204,19 @@ def test_a_judge_that_only_sees_the_order_gives_ties(tmp_path: Path, judged_by: 
 
 
 def test_the_page_shows_answers_and_keeps_their_text_as_text(tmp_path: Path) -> None:
-    files = [answered(tmp_path / "a.jsonl", lambda n: f"same words {PAYLOADS[n % len(PAYLOADS)]}"),
-             answered(tmp_path / "b.jsonl", lambda n: f"same words and {PAYLOADS[n % len(PAYLOADS)]}"),
-             answered(tmp_path / "c.jsonl", lambda n: "x")]  # fmt: skip
+    files = [
+        answered(tmp_path / "a.jsonl", lambda n: f"same words {PAYLOADS[n % len(PAYLOADS)]}"),
+        answered(tmp_path / "b.jsonl", lambda n: f"same words and {PAYLOADS[n % len(PAYLOADS)]}"),
+        answered(tmp_path / "c.jsonl", lambda n: "x"),
+    ]
     result = preftune.compare(files, PROMPTS, "length", output=tmp_path / "out")
     page, html = parsed(result.page), result.page.read_text()
     assert "<script" not in html and "<mark>and</mark> " in html
     assert len([row for row in page.all("tr") if row.get("class") == "loss"]) == 12, "the longer answer wins"
     assert "a better (0)" in page.text and "c better" in page.text and "b better (12)" in page.text
-    page.elements = [(tag, attributes) for tag, attributes in page.elements if tag != "input"]  # the radio buttons of the filter
+    page.elements = [
+        (tag, attributes) for tag, attributes in page.elements if tag != "input"
+    ]  # the radio buttons of the filter
     assert_safe(page)
 
 
@@ -210,7 +240,9 @@ def test_mistakes_are_found_before_any_model_answers(tmp_path: Path) -> None:
 def test_an_empty_answer_loses(tmp_path: Path) -> None:
     """Also one that is only a thought, and one that the token limit cut before its first word. A reward model would score them all."""
     reward = tiny.save(tmp_path / "reward")
-    AutoModelForSequenceClassification.from_config(AutoConfig.from_pretrained(reward, num_labels=1)).save_pretrained(reward)
+    AutoModelForSequenceClassification.from_config(AutoConfig.from_pretrained(reward, num_labels=1)).save_pretrained(
+        reward
+    )
     said = lambda n: ["", "<think>hm</think>", "<think>hm"][n % 3] if n < 6 else "yes"
     rows = [{**row, "responses": [{"text": said(n), "finished": n % 2 == 0}]} for n, row in enumerate(PROMPTS)]
     files = [lines(tmp_path / "a.jsonl", rows), answered(tmp_path / "b.jsonl", lambda n: "no" if n else "")]
@@ -221,7 +253,9 @@ def test_an_empty_answer_loses(tmp_path: Path) -> None:
     assert hollow(result.answers, new=False) == ["a: 6 of 12 answers are empty or repeat themselves."]
 
 
-def test_a_model_behind_an_api_is_compared_on_what_it_answered(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_model_behind_an_api_is_compared_on_what_it_answered(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     """An answer that its provider filtered is none of the model's; one that the token limit cut is, and is marked."""
     says = {
         "question 1": completion("", "content_filter"),

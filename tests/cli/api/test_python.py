@@ -25,7 +25,13 @@ from tests.test_house import ROOT, heavy_after
 pytestmark = pytest.mark.precision_sensitive
 
 ROWS = [{"prompt": f"Say {n}", "chosen": f"yes {n}", "rejected": "no"} for n in range(9)]
-SETTINGS: dict[str, Any] = {"max_length": 96, "tokens_per_microbatch": 256, "prompts_per_step": 4, "precision": "fp32", "threads": 1}
+SETTINGS: dict[str, Any] = {
+    "max_length": 96,
+    "tokens_per_microbatch": 256,
+    "prompts_per_step": 4,
+    "precision": "fp32",
+    "threads": 1,
+}
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +85,12 @@ def test_data_is_the_same_however_it_comes(way: str, here: Path) -> None:
 
 def test_values_of_numpy_and_pandas_become_json(here: Path) -> None:
     frame = pandas.DataFrame(
-        {"prompt": ["a", "b"], "completion": ["c", "d"], "when": pandas.to_datetime(["2026-01-02", None]), "x": [np.nan, 1]}
+        {
+            "prompt": ["a", "b"],
+            "completion": ["c", "d"],
+            "when": pandas.to_datetime(["2026-01-02", None]),
+            "x": [np.nan, 1],
+        }
     )
     frame["list"] = [np.arange(2), np.arange(1)]
     first, second = preftune.read(frame)
@@ -112,11 +123,20 @@ def test_what_a_page_shows_of_data_is_escaped() -> None:
 
 
 @pytest.mark.long
-def test_a_run_on_rows_in_memory_is_the_commands_own_run(model: Path, here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_run_on_rows_in_memory_is_the_commands_own_run(
+    model: Path, here: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Its settings, data and weights are those of the command; both can continue it, and other rows are refused."""
     options = {**SETTINGS, "eval_fraction": 0.25, "method": {"beta": 0.2}}
     run = preftune.train("dpo", model=model, data=ROWS, output="run", **options)
-    words = ["max_length=96", "tokens_per_microbatch=256", "prompts_per_step=4", "precision=fp32", "threads=1", "eval_fraction=0.25"]
+    words = [
+        "max_length=96",
+        "tokens_per_microbatch=256",
+        "prompts_per_step=4",
+        "precision=fp32",
+        "threads=1",
+        "eval_fraction=0.25",
+    ]
     words += ["method.beta=0.2", f"model={model}", "data=run/data.jsonl"]
     assert command(["train", "dpo", *words, "output=other"]) == 0
     assert (run.final / "model.safetensors").read_bytes() == Path("other/final/model.safetensors").read_bytes()
@@ -127,13 +147,23 @@ def test_a_run_on_rows_in_memory_is_the_commands_own_run(model: Path, here: Path
     assert preftune.train("dpo", model=model, data=ROWS, output="run", **options).status == "finished"
     assert [row["kind"] for row in run.metrics] == ["train", "train", "eval"]
     again = preftune.train("dpo", model=model, data=ROWS[1:], output="run", restart=True, **options)
-    assert len(preftune.read("run/data.jsonl")) == 8 and len(preftune.read(str(*here.glob("run.*/data-old.jsonl")))) == 9
+    assert (
+        len(preftune.read("run/data.jsonl")) == 8 and len(preftune.read(str(*here.glob("run.*/data-old.jsonl")))) == 9
+    )
     assert again.status == "finished"
     assert run.report().is_file() and "<svg" in run._repr_html_() and "finished" in repr(run)
 
 
-def test_mistakes_are_exceptions_with_the_commands_line(model: Path, here: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for settings in ({"learnin_rate": 1}, {"method": {"bta": 0.1}}, {"lr": "high"}, {"data": "gone.jsonl"}, {"eval_every": 2}):
+def test_mistakes_are_exceptions_with_the_commands_line(
+    model: Path, here: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for settings in (
+        {"learnin_rate": 1},
+        {"method": {"bta": 0.1}},
+        {"lr": "high"},
+        {"data": "gone.jsonl"},
+        {"eval_every": 2},
+    ):
         given = {"model": str(model), "data": "sample:hh_pairs", "output": "run", **settings}
         with pytest.raises(preftune.UserError) as error:
             preftune.train("dpo", **given)
@@ -149,7 +179,9 @@ def test_mistakes_are_exceptions_with_the_commands_line(model: Path, here: Path,
 
 
 def test_a_config_file_with_rows_of_this_program(model: Path, here: Path) -> None:
-    (here / "own.yaml").write_text(f"use: sft\nmodel: {model}\ndata: {{path: gone.jsonl, template: none}}\noutput: run\nepochs: 3\n")
+    (here / "own.yaml").write_text(
+        f"use: sft\nmodel: {model}\ndata: {{path: gone.jsonl, template: none}}\noutput: run\nepochs: 3\n"
+    )
     run = preftune.train(config="own.yaml", data={"path": ROWS}, epochs=1, **SETTINGS)
     assert run.method == "sft" and run.config["epochs"] == 1
     assert run.config["data"]["path"] == ["run/data.jsonl"] and run.config["data"]["template"] == "none"
@@ -168,13 +200,21 @@ def test_a_reward_function_trains_samples_and_scores(model: Path, here: Path) ->
     short = lambda completions: [-float(len(text)) for text in completions]
     rows = [{"prompt": f"Say {n}", "level": n} for n in range(4)]
     options: dict[str, Any] = {"rollout": {"n": 2, "max_new_tokens": 6}, "prompts_per_step": 2, "max_steps": 1}
-    run = preftune.train("grpo", model=model, data=rows, reward=[level_of, short], output="run", **{**SETTINGS, **options})
+    run = preftune.train(
+        "grpo", model=model, data=rows, reward=[level_of, short], output="run", **{**SETTINGS, **options}
+    )
     assert run.config["judge"]["parts"].keys() == {"level_of", "lambda"}
-    assert len(seen) == 1 + 4 and all(prompt == f"Say {level}" and isinstance(text, str) and ids for prompt, text, ids, level in seen)
+    assert len(seen) == 1 + 4 and all(
+        prompt == f"Say {level}" and isinstance(text, str) and ids for prompt, text, ids, level in seen
+    )
     samples = preftune.sample(run, rows, n=2, max_new_tokens=6)
     scored = preftune.score(samples, short)
-    assert [r.score for one in scored for r in one.responses] == [-len(r.text) for one in samples for r in one.responses]
-    assert preftune.load_reward({"parts": {"a": short, "b": "length"}, "weights": {"b": 2}}).score("Hi", ["a b", "c"]) == [1, 1]
+    assert [r.score for one in scored for r in one.responses] == [
+        -len(r.text) for one in samples for r in one.responses
+    ]
+    assert preftune.load_reward({"parts": {"a": short, "b": "length"}, "weights": {"b": 2}}).score(
+        "Hi", ["a b", "c"]
+    ) == [1, 1]
 
 
 def test_a_loaded_policy_is_the_model(model: Path, here: Path) -> None:
@@ -226,7 +266,9 @@ def test_the_notebook_of_reviews_runs_from_top_to_bottom(tmp_path: Path, here: P
     classifier = here / "distilbert" / "distilbert-base-uncased-finetuned-sst-2-english"
     shutil.copytree(here / "distilgpt2", classifier)
     labels = {0: "NEGATIVE", 1: "POSITIVE"}
-    AutoModelForSequenceClassification.from_pretrained(classifier, id2label=labels, pad_token_id=0).save_pretrained(classifier)
+    AutoModelForSequenceClassification.from_pretrained(classifier, id2label=labels, pad_token_id=0).save_pretrained(
+        classifier
+    )
     names: dict[str, Any] = {}
     for code in cells(ROOT / "recipes" / "reviews.ipynb"):
         exec(code.replace("max_steps=24", "max_steps=2"), names)
@@ -238,16 +280,28 @@ def test_the_chinese_notebook_has_the_same_code() -> None:
 
 
 def test_rows_with_images_are_read_as_training_reads_them(tmp_path: Path) -> None:
-    row = {"images": [tiny_images.picture(tmp_path / "red.png", "red")], "prompt": "Which colour?", "chosen": "red", "rejected": "blue"}
+    row = {
+        "images": [tiny_images.picture(tmp_path / "red.png", "red")],
+        "prompt": "Which colour?",
+        "chosen": "red",
+        "rejected": "blue",
+    }
     (record,) = found = preftune.read([row])
     assert [*images_in(record.prompt)] == row["images"]
     (again,) = preftune.read(found.save(tmp_path / "saved.jsonl"))
     assert again.prompt == record.prompt
 
 
-def test_evaluate_measures_the_model_s_own_answers_and_refuses_a_weak_one_as_its_command_does(model: Path, here: Path) -> None:
+def test_evaluate_measures_the_model_s_own_answers_and_refuses_a_weak_one_as_its_command_does(
+    model: Path, here: Path
+) -> None:
     figures = preftune.evaluate(
-        model, [{"prompt": "2 + 2?", "reference_answer": "4"}], suite="answers", n=2, max_new_tokens=4, output=here / "figures.json"
+        model,
+        [{"prompt": "2 + 2?", "reference_answer": "4"}],
+        suite="answers",
+        n=2,
+        max_new_tokens=4,
+        output=here / "figures.json",
     )
     assert "answers" in json.loads((here / "figures.json").read_text())["kind"] and figures.figures
     with pytest.raises(preftune.UserError, match="not surely above 99%"):

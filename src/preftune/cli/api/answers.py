@@ -39,7 +39,12 @@ def evaluate_answers(request: EvaluationRequest, data: Data, *, n: int, **sampli
     reference = load.locate(request.reference) if request.reference else None
     if reference is not None:  # before the model writes its answers
         load.require_same_tokens(reference, load.load_tokenizer(source), "reference model")
-    how: dict[str, Any] = {"format": request.format, "columns": request.columns, "on_error": request.on_error, "limit": request.limit}
+    how: dict[str, Any] = {
+        "format": request.format,
+        "columns": request.columns,
+        "on_error": request.on_error,
+        "limit": request.limit,
+    }
     how["facts"] = request.facts
     asked = dataset(data, prompts=True, images=True, **how).examples
     questions, about_training = for_evaluation(asked, request.model, request.eval_fraction, request.seed)
@@ -48,7 +53,9 @@ def evaluate_answers(request: EvaluationRequest, data: Data, *, n: int, **sampli
     answered = whole_groups(examples, n)
     prompts = [formats.prompt_key(example) for example in answered]
     hashes = {"answers": digest([example.id for example in answered])}
-    records = formats.Dataset(tuple(answered), "prompts", examples.dropped, hashes, tokenized=list(map(in_characters, answered)))
+    records = formats.Dataset(
+        tuple(answered), "prompts", examples.dropped, hashes, tokenized=list(map(in_characters, answered))
+    )
     figures = [*_rewards(answered, prompts, request.level), *answer_figures(answered, prompts, request.level)]
     texts = [[without_thoughts(response.text) for response in example.responses] for example in answered]
     notices = []
@@ -69,7 +76,9 @@ def _right_texts(request: EvaluationRequest, data: Data, answered: Sequence[Exam
         for one in dataset(data, format=request.format, columns=request.columns, on_error="skip").examples:
             given.setdefault(formats.prompt_key(one), set()).update(response.text for response in one.responses)
     only = {key: next(iter(texts)) for key, texts in given.items() if len(texts) == 1}
-    return [only.get(formats.prompt_key(one)) if one.reference_answer is None else one.reference_answer for one in answered]
+    return [
+        only.get(formats.prompt_key(one)) if one.reference_answer is None else one.reference_answer for one in answered
+    ]
 
 
 def whole_groups(examples: Sequence[Example], n: int) -> list[Example]:
@@ -85,7 +94,9 @@ def whole_groups(examples: Sequence[Example], n: int) -> list[Example]:
 
 def _rewards(examples: Sequence[Example], prompts: Sequence[str], level: float) -> list[Figure]:
     """The mean reward of an environment; empty if there was none."""
-    rewards = [[response.score for response in example.responses if isinstance(response.score, float)] for example in examples]
+    rewards = [
+        [response.score for response in example.responses if isinstance(response.score, float)] for example in examples
+    ]
     known = [n for n, each in enumerate(rewards) if each]
     if not known:
         return []
@@ -94,7 +105,9 @@ def _rewards(examples: Sequence[Example], prompts: Sequence[str], level: float) 
     return [Figures(np.asarray([prompts[n] for n in known]), level).mean("reward", "Reward", values, about, "")]
 
 
-def _kl(source: load.ModelSource, reference: load.ModelSource, examples: Sequence[Example], request: EvaluationRequest) -> Figure:
+def _kl(
+    source: load.ModelSource, reference: load.ModelSource, examples: Sequence[Example], request: EvaluationRequest
+) -> Figure:
     """The answers' mean KL from the reference model."""
     tokenized = load.load_tokenizer(source).tokenize(examples, None).tokenized
     device = find_device()
@@ -104,7 +117,10 @@ def _kl(source: load.ModelSource, reference: load.ModelSource, examples: Sequenc
         for one in (source, reference)
     )
     cuts = [np.cumsum([len(response) for response in record.responses])[:-1] for record in tokenized]
-    each = [float(sequence_kl(np.split(p, cut), np.split(q, cut)).mean()) for p, q, cut in zip(policy, other, cuts, strict=True)]
+    each = [
+        float(sequence_kl(np.split(p, cut), np.split(q, cut)).mean())
+        for p, q, cut in zip(policy, other, cuts, strict=True)
+    ]
     key = {example.where: formats.prompt_key(example) for example in examples}
     about = f"how much the answers differ from those of {reference.name}; exact only with --temperature 1"
     figures = Figures(np.array([key[record.where] for record in tokenized]), request.level)

@@ -45,7 +45,13 @@ class BeforeAfter:
 
 
 def before_and_after(
-    run: str | Path, prompts: Data | None = None, judge: Any = None, *, output: str | Path, limit: int | None = None, **options: Any
+    run: str | Path,
+    prompts: Data | None = None,
+    judge: Any = None,
+    *,
+    output: str | Path,
+    limit: int | None = None,
+    **options: Any,
 ) -> BeforeAfter:
     """Let the model from which a run started and the one that it made answer the prompts that were held out, or those that are given.
 
@@ -66,7 +72,13 @@ def before_and_after(
         notes: dict[str, Any] = {"run": str(run), "held_out": given is None, "left_out": left_out}
         if leaning is not None:
             rate = leaning.agrees
-            notes["leaning"] = {"value": rate.value, "low": rate.low, "high": rate.high, "n": rate.n, "longer": leaning.longer}
+            notes["leaning"] = {
+                "value": rate.value,
+                "low": rate.low,
+                "high": rate.high,
+                "n": rate.n,
+                "longer": leaning.longer,
+            }
             notes["leaning"]["more_than_length"] = leaning.more_than_length.low
         judging: dict[str, Any] = {"question": None, "max_length": 4096, "level": 0.95}
         judging |= {name: options.pop(name) for name in judging if name in options}
@@ -82,7 +94,9 @@ def before_and_after(
 
 
 def _leaning(known: Unseen) -> Leaning | None:
-    judged = tuple(example for example in known.held_out if any(share != 0.5 for share in preferences(example).values()))
+    judged = tuple(
+        example for example in known.held_out if any(share != 0.5 for share in preferences(example).values())
+    )
     if not judged:
         return None
     request = EvaluationRequest(model=known.after, data=("held-out judgements",), reference=known.before)

@@ -86,13 +86,22 @@ class Comparison:
 def require_judge(judge: Any, question: str | None) -> None:
     """Raise UserError if the judge cannot be one, or its question lacks a place for an answer."""
     if not chooses(judge) and question is not None:
-        progress_console().print("`question` has no effect: this judge scores each answer.", style="yellow", soft_wrap=True)
+        progress_console().print(
+            "`question` has no effect: this judge scores each answer.", style="yellow", soft_wrap=True
+        )
     if question is not None and (missing := [place for place in PLACES if place not in question]):
         raise UserError(t("the question lacks {missing}", ", ".join(missing)), where="question")
 
 
 def judged(
-    found: Answers, judge: Any, folder: Path, *, question: str | None, max_length: int, precision: Precision, level: float
+    found: Answers,
+    judge: Any,
+    folder: Path,
+    *,
+    question: str | None,
+    max_length: int,
+    precision: Precision,
+    level: float,
 ) -> Comparison:
     """The answers with the verdicts of a judge, and the page about them."""
     if chats := chooses(judge):
@@ -101,7 +110,11 @@ def judged(
         verdicts = _scores(found, judge, folder, precision, max_length)
     verdicts = empty_loses(verdicts, found.records)
     if all(np.isnan(each).all() for each in verdicts.outcomes.values()):
-        what = "the judge chose neither (A) nor (B) in any answer" if chats else "the judge could score none of the answers"
+        what = (
+            "the judge chose neither (A) nor (B) in any answer"
+            if chats
+            else "the judge could score none of the answers"
+        )
         raise UserError(what, where=_name(judge), fix="Choose another judge, or change its question.")
     read = without_thoughts if chats else str  # what the judge saw of an answer
     lengths = [[len(read(response.text)) for response in record.responses] for record in found.records]
@@ -137,7 +150,11 @@ def answers(
     """
     require_one_process("preftune compare")
     if n > 1 and temperature == 0:
-        raise UserError("several answers to a prompt are all the same at temperature 0", where="n", fix="Set a temperature, such as 0.7.")
+        raise UserError(
+            "several answers to a prompt are all the same at temperature 0",
+            where="n",
+            fix="Set a temperature, such as 0.7.",
+        )
     if not 0 < level < 1:
         raise UserError("the confidence level must be between 0 and 1", where="level", fix="Write 0.95 for 95%.")
     words = [os.fspath(model) for model in models]
@@ -160,15 +177,23 @@ def answers(
     folder = Path(output)
     side_by_side.write(folder, names, asked.examples, finished=False, **(notes or {}))
     files = [
-        Path(word) if _is_file(word) else sampled(word, name, asked.examples, folder / side_by_side.FOLDER, settings, precision)
+        Path(word)
+        if _is_file(word)
+        else sampled(word, name, asked.examples, folder / side_by_side.FOLDER, settings, precision)
         for word, name in zip(words, names, strict=True)
     ]
     each = [answers_in(file, n, options.get("on_error", "auto")) for file in files]
     whole = [example for example in asked.examples if all(formats.prompt_key(example) in known for known in each)]
     if not whole:
-        lacking = next(str(file) for file, known in zip(files, each) if not known.keys() & set(map(formats.prompt_key, asked.examples)))
+        lacking = next(
+            str(file)
+            for file, known in zip(files, each)
+            if not known.keys() & set(map(formats.prompt_key, asked.examples))
+        )
         raise UserError(
-            t("there are no {n} answers to any of the prompts", n), where=lacking, fix="Give the file with the prompts it answers."
+            t("there are no {n} answers to any of the prompts", n),
+            where=lacking,
+            fix="Give the file with the prompts it answers.",
         )
     records = []
     for example in whole:
@@ -185,7 +210,11 @@ def answers(
         **({"n": n} if all(map(_is_file, words)) else settings),
     }
     said = KnownTexts(texts)
-    invented = {one.id: [said.invented(question_of(one), given.text) for given in one.responses] for one in records} if texts else {}
+    invented = (
+        {one.id: [said.invented(question_of(one), given.text) for given in one.responses] for one in records}
+        if texts
+        else {}
+    )
     missing = len(asked.examples) - len(whole)
     side_by_side.write(folder, names, records, finished=True, missing=missing, invented=invented, **(notes or {}))
     return Answers(tuple(names), tuple(files), tuple(records), keys, missing, facts, invented)
@@ -202,7 +231,11 @@ def _hash(model: Any) -> str | None:
 
 
 def _name(judge: Any) -> str:
-    return str(without_secrets(judge.partition(",")[0])) if isinstance(judge, str) else getattr(judge, "__name__", str(judge))
+    return (
+        str(without_secrets(judge.partition(",")[0]))
+        if isinstance(judge, str)
+        else getattr(judge, "__name__", str(judge))
+    )
 
 
 def chooses(judge: Any) -> bool:
@@ -215,7 +248,10 @@ def chooses(judge: Any) -> bool:
 
 def names_of(words: Sequence[str]) -> list[str]:
     """A short name for each model: the last parts of its path that tell it from the others."""
-    plain = [word.partition("#")[2].partition(",")[0] if "://" in word else re.sub(r"(/final)?/*$", "", word) for word in words]
+    plain = [
+        word.partition("#")[2].partition(",")[0] if "://" in word else re.sub(r"(/final)?/*$", "", word)
+        for word in words
+    ]
     plain = [next((word.removesuffix(end) for end in reversed(SUFFIXES) if word.endswith(end)), word) for word in plain]
     parts = [tuple(word.split("/")) for word in plain]
     if len(set(parts)) < len(parts):
@@ -234,28 +270,43 @@ def answers_in(file: Path, n: int, on_error: formats.OnError = "auto") -> dict[s
     empty = {row.where for row in read.dropped if row.reason == "empty_response"}
     if len(read.dropped) > len(empty):
         read = formats.read(str(file), on_error=on_error, images=True)
-    silent = (example for example in formats.read_prompts(str(file), on_error="skip").examples if example.where in empty) if empty else ()
+    silent = (
+        (example for example in formats.read_prompts(str(file), on_error="skip").examples if example.where in empty)
+        if empty
+        else ()
+    )
     for example in [*read.examples, *(replace(example, responses=(Response(""),)) for example in silent)]:
         responses.setdefault(formats.prompt_key(example), []).extend(example.responses)
     return {key: tuple(given[:n]) for key, given in responses.items() if len(given) >= n}
 
 
-def sampled(model: str, name: str, prompts: Sequence[Example], folder: Path, settings: dict[str, Any], precision: Precision) -> Path:
+def sampled(
+    model: str, name: str, prompts: Sequence[Example], folder: Path, settings: dict[str, Any], precision: Precision
+) -> Path:
     """The file with the model's answers. Its name depends on everything that the answers depend on, so that it can be used again."""
-    facts = {"model": load.identity(model), "precision": precision, "prompts": digest(list(map(record_id, prompts))), **settings}
+    facts = {
+        "model": load.identity(model),
+        "precision": precision,
+        "prompts": digest(list(map(record_id, prompts))),
+        **settings,
+    }
     file = folder / f"{name.replace('/', '-')}-{digest(facts)[:8]}.jsonl"
     if file.exists():
         progress_console().print(t("{name}: its answers are in {file}", name, file), soft_wrap=True, markup=False)
     else:
         folder.mkdir(parents=True, exist_ok=True)
-        system: SystemTurns = "join" if any(has_facts(one.prompt) for one in prompts) else "keep"  # every model can read facts
+        system: SystemTurns = (
+            "join" if any(has_facts(one.prompt) for one in prompts) else "keep"
+        )  # every model can read facts
         sample(model, Records(tuple(prompts)), output=file, precision=precision, system=system, **settings)
     return file
 
 
 def _scores(found: Answers, judge: Any, folder: Path, precision: Precision, max_length: int) -> Verdicts:
     """The verdicts of a judge that scores every answer."""
-    opened = load_reward(judge, precision=precision, max_length=max_length, tokens_per_microbatch=max(4096, max_length)).opened
+    opened = load_reward(
+        judge, precision=precision, max_length=max_length, tokens_per_microbatch=max(4096, max_length)
+    ).opened
     facts, console = header(found.records, opened), progress_console()
     with _journal(folder, facts) as journal:
         scoring = lambda **progress: score_all(found.records, opened.judge, journal, **progress)
@@ -266,7 +317,12 @@ def _scores(found: Answers, judge: Any, folder: Path, precision: Precision, max_
 
 def _choices(found: Answers, judge: str, template: str | None, folder: Path, precision: Precision) -> Verdicts:
     """The verdicts of a language model that chooses between two answers, asked in both orders."""
-    facts = {"choices": 1, "records": digest(list(map(record_id, found.records))), "judge": load.identity(judge), "question": template}
+    facts = {
+        "choices": 1,
+        "records": digest(list(map(record_id, found.records))),
+        "judge": load.identity(judge),
+        "question": template,
+    }
     models, console = len(found.names), progress_console()
     with (
         _journal(folder, facts) as journal,

@@ -31,9 +31,7 @@ class _Shown:
         )
         rows = "".join(f"<tr>{''.join(f'<td>{html.escape(cell)}</td>' for cell in row)}</tr>" for row in cells)
         about = "".join(f"<p>{html.escape(line)}</p>" for line in getattr(self, "about_training", ()))
-        return (
-            f"{about}<table><tr><th>figure</th><th>value</th><th>{100 * self.figures[0].estimate.level:g}% interval</th></tr>{rows}</table>"
-        )
+        return f"{about}<table><tr><th>figure</th><th>value</th><th>{100 * self.figures[0].estimate.level:g}% interval</th></tr>{rows}</table>"
 
 
 class Evaluation(_Shown, held_out.EvaluationReport):

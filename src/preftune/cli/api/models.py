@@ -39,10 +39,20 @@ class Policy:
         self.responder.system = "join"
         return self
 
-    def reply(self, prompt: Conversation, *, temperature: float = 0.0, top_p: float = 1.0, max_new_tokens: int = 256, seed: int = 0) -> str:
+    def reply(
+        self,
+        prompt: Conversation,
+        *,
+        temperature: float = 0.0,
+        top_p: float = 1.0,
+        max_new_tokens: int = 256,
+        seed: int = 0,
+    ) -> str:
         """The model's answer. At temperature 0 it takes the most likely token each time (greedy decoding)."""
         sampler, tokenizer = self.responder.open()
-        (sample,) = sampler.generate([tokenizer.encode_prompt(_prompt(prompt))], 1, Sampling(max_new_tokens, temperature, top_p), seed)
+        (sample,) = sampler.generate(
+            [tokenizer.encode_prompt(_prompt(prompt))], 1, Sampling(max_new_tokens, temperature, top_p), seed
+        )
         return tokenizer.decode(sample.ids)[: sample.text_end].strip()
 
     @overload
@@ -53,7 +63,9 @@ class Policy:
         """The log-probability of a response to the prompt (the sum over its tokens), or of each of several."""
         tokenized_record = self.responder.tokenizer.encode(_record(prompt, response), None)
         if isinstance(tokenized_record, str):
-            raise UserError(t("there is nothing to measure: {reason}", tokenized_record.replace("_", " ")), where="response")
+            raise UserError(
+                t("there is nothing to measure: {reason}", tokenized_record.replace("_", " ")), where="response"
+            )
         (values,) = response_values(self.responder.policy, [tokenized_record], max(4096, tokenized_record.tokens))
         return _like(response, values.tolist())
 
@@ -71,7 +83,9 @@ class Reward:
     def score(self, prompt: Conversation, response: str, **columns: Any) -> float | None: ...
     @overload
     def score(self, prompt: Conversation, response: list[str], **columns: Any) -> list[float | None]: ...
-    def score(self, prompt: Conversation, response: str | list[str], **columns: Any) -> float | list[float | None] | None:
+    def score(
+        self, prompt: Conversation, response: str | list[str], **columns: Any
+    ) -> float | list[float | None] | None:
         """The score of a response, or of each of several; None if it cannot be scored. `columns` are what a rule reads beside the texts."""
         record = _record(prompt, response, **columns)
         (scores,) = ask(self.opened.judge, [record])
@@ -86,19 +100,27 @@ def load_policy(model: Model, *, precision: str = "auto", cache_gb: float = 2.0)
     device = find_device()
     with explained():
         responder = Responder(
-            os.fspath(model), compute=compute_dtype(precision, device), device=device, cache_gb=cache_gb, console=progress_console()
+            os.fspath(model),
+            compute=compute_dtype(precision, device),
+            device=device,
+            cache_gb=cache_gb,
+            console=progress_console(),
         )
         _ = responder.policy
     return Policy(responder)
 
 
-def load_reward(judge: Any, *, precision: str = "auto", max_length: int = 2048, tokens_per_microbatch: int = 4096) -> Reward:
+def load_reward(
+    judge: Any, *, precision: str = "auto", max_length: int = 2048, tokens_per_microbatch: int = 4096
+) -> Reward:
     """Load a reward model, or any other judge: a rule, a reward function, or a section with `parts` and `weights`."""
     device = find_device()
     with explained():
         config = judge_config(judge)
         compute = compute_dtype(precision, device)
-        opened = open_judge(config, compute=compute, device=device, max_length=max_length, tokens_per_microbatch=tokens_per_microbatch)
+        opened = open_judge(
+            config, compute=compute, device=device, max_length=max_length, tokens_per_microbatch=tokens_per_microbatch
+        )
     for notice in opened.notices:
         progress_console().print(notice, soft_wrap=True, markup=False)
     return Reward(config, opened)

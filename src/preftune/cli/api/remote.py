@@ -22,17 +22,33 @@ from preftune.sampling.sampling import Sampling
 
 
 def ask(
-    model: str, prompts: Sequence[Example], file: Path, *, n: int, temperature: float, max_new_tokens: int, seed: int, precision: str
+    model: str,
+    prompts: Sequence[Example],
+    file: Path,
+    *,
+    n: int,
+    temperature: float,
+    max_new_tokens: int,
+    seed: int,
+    precision: str,
 ) -> list[Example]:
     """Write `n` answers of `https://HOST/v1#MODEL` to each prompt to the file, and return the records."""
     console, name = progress_console(), model.partition("#")[2].partition(",")[0]
-    facts = {"model": without_secrets(model.partition(",")[0]), "precision": precision, "prompts": digest(list(map(record_id, prompts)))}
+    facts = {
+        "model": without_secrets(model.partition(",")[0]),
+        "precision": precision,
+        "prompts": digest(list(map(record_id, prompts))),
+    }
     facts |= {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
     with (
         partial(file, facts) as journal,
-        open_chat(model, Sampling(max_new_tokens, temperature), precision="auto", console=console, where="MODEL") as chat,
+        open_chat(
+            model, Sampling(max_new_tokens, temperature), precision="auto", console=console, where="MODEL"
+        ) as chat,
     ):
-        replies = {(line["prompt"], line["number"]): Reply(line["text"], line.get("why", "")) for line in journal.samples()}
+        replies = {
+            (line["prompt"], line["number"]): Reply(line["text"], line.get("why", "")) for line in journal.samples()
+        }
         replies = {key: reply for key, reply in replies.items() if reply.why != FAILED}
         missing = [(example, k) for example in prompts for k in range(n) if (example.id, k) not in replies]
         error = lambda last, count: UserError(
@@ -43,7 +59,9 @@ def ask(
 
         def asking(on_done: Callable[[int], None], should_stop: Callable[[], bool]) -> bool | None:
             on_done(len(replies))
-            for at, reply in trial(chat.replies([as_turns(example.prompt) for example, _ in missing], seed, should_stop)):
+            for at, reply in trial(
+                chat.replies([as_turns(example.prompt) for example, _ in missing], seed, should_stop)
+            ):
                 example, k = missing[at]
                 journal.add({"prompt": example.id, "number": k, "text": reply.text, "why": reply.why})
                 replies[example.id, k] = reply
@@ -53,10 +71,14 @@ def ask(
         work_through(asking, console, t("answers of {name}", name), n * len(prompts))
         own = lambda example: [replies[example.id, k] for k in range(n)]
         meta = lambda reply: {"model": name, "finish": "length" if reply.is_cut else "stop"}
-        respond = lambda example: tuple(Response(one.text, finished=not one.is_cut, meta=meta(one)) for one in own(example))
+        respond = lambda example: tuple(
+            Response(one.text, finished=not one.is_cut, meta=meta(one)) for one in own(example)
+        )
         answered = [example for example in prompts if all(reply.from_model for reply in own(example))]
         if reasons := reasons_of(reply.why for reply in replies.values()):
-            console.print(t("{name}: answers that are not whole: {reasons}", name, reasons), soft_wrap=True, markup=False)
+            console.print(
+                t("{name}: answers that are not whole: {reasons}", name, reasons), soft_wrap=True, markup=False
+            )
         records = [replace(example, responses=respond(example)) for example in answered]
         formats.write(records, file)
     return records

@@ -31,7 +31,9 @@ def resolve(method: str | None, config: str | Path | None, settings: Mapping[str
     path = None if config is None else Path(config)
     name = method or (configfile.peek(path, "use") if path else None)
     if name is None:
-        raise UserError("the method is missing", fix='Write preftune.train("dpo", ...); `preftune methods` lists the methods.')
+        raise UserError(
+            "the method is missing", fix='Write preftune.train("dpo", ...); `preftune methods` lists the methods.'
+        )
     words: list[str] = []
     settings = {**settings, "callbacks": _callbacks(settings["callbacks"])} if "callbacks" in settings else settings
     if isinstance(environments := settings.get("environment"), Mapping):
@@ -46,7 +48,9 @@ def resolve(method: str | None, config: str | Path | None, settings: Mapping[str
     found = load({key: _with_path(plain[key], rows, key, _IN_MEMORY) for key in _DATA if key in plain}, files=not rows)
     if rows:
         stored = {key: str(_stored(Path(found.output), key, rows[key], found.restart)) for key in rows}
-        found = load({key: _with_path(plain[key], rows, key, stored.get(key, "")) for key in _DATA if key in plain}, files=True)
+        found = load(
+            {key: _with_path(plain[key], rows, key, stored.get(key, "")) for key in _DATA if key in plain}, files=True
+        )
     return name, found
 
 
@@ -69,7 +73,9 @@ def judge(value: Any) -> JudgeConfig:
 def with_reward(reward: Any, judge: Any) -> Any:
     """The value of `judge` for these rewards, where a section may stand beside them, with the `weights` of a list."""
     section = reward if isinstance(reward, Mapping) else {"use": reward}
-    if judge is not None and not (isinstance(judge, Mapping) and judge.keys().isdisjoint(("use", "parts", "endpoint", "principles"))):
+    if judge is not None and not (
+        isinstance(judge, Mapping) and judge.keys().isdisjoint(("use", "parts", "endpoint", "principles"))
+    ):
         raise UserError("`reward` and `judge` are the same setting", fix="Give one of them.")
     return {**section, **(judge or {})}
 
@@ -94,13 +100,31 @@ def _plain(value: Any, words: list[str]) -> Any:
 
 def _lora(config: Any) -> dict[str, Any]:
     """The adapter of a `LoraConfig` of peft. Raises UserError for what there is not here."""
-    ours = {"rank": "r", "alpha": "lora_alpha", "dropout": "lora_dropout", "rslora": "use_rslora", "targets": "target_modules"}
+    ours = {
+        "rank": "r",
+        "alpha": "lora_alpha",
+        "dropout": "lora_dropout",
+        "rslora": "use_rslora",
+        "targets": "target_modules",
+    }
     plain = type(config)()
-    changed = [name for name, value in vars(config).items() if name not in ours.values() and value != getattr(plain, name, value)]
-    if unknown := [name for name in changed if name not in ("task_type", "bias", "inference_mode", "base_model_name_or_path", "revision")]:
-        raise UserError(t("`{name}` of peft's LoraConfig has no counterpart here", unknown[0]), where="lora", fix="Leave it out.")
+    changed = [
+        name
+        for name, value in vars(config).items()
+        if name not in ours.values() and value != getattr(plain, name, value)
+    ]
+    if unknown := [
+        name
+        for name in changed
+        if name not in ("task_type", "bias", "inference_mode", "base_model_name_or_path", "revision")
+    ]:
+        raise UserError(
+            t("`{name}` of peft's LoraConfig has no counterpart here", unknown[0]), where="lora", fix="Leave it out."
+        )
     found = {name: getattr(config, theirs) for name, theirs in ours.items()}
-    found["targets"] = sorted(found["targets"]) if isinstance(found["targets"], set | list) else found["targets"] or "all-linear"
+    found["targets"] = (
+        sorted(found["targets"]) if isinstance(found["targets"], set | list) else found["targets"] or "all-linear"
+    )
     return found
 
 

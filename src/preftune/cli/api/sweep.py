@@ -11,7 +11,14 @@ from typing import Any
 from preftune.cli.api.errors import explained
 from preftune.cli.api.training import Run, train
 from preftune.errors import UserError
-from preftune.evaluation.reports.compare import COMPARISON_FILE, SEED, chart_of, rank_settings, read_runs, write_comparison
+from preftune.evaluation.reports.compare import (
+    COMPARISON_FILE,
+    SEED,
+    chart_of,
+    rank_settings,
+    read_runs,
+    write_comparison,
+)
 from preftune.evaluation.verdict import RunRanking
 from preftune.runs.manifest import flat
 
@@ -34,7 +41,13 @@ class Sweep:
             return []
         gaps = [self.ranking.gap(one) for one in self.ranking.results]
         return [
-            {"settings": one.name, **self.values[one.name], self.ranking.metric: one.value, "low": one.low, "high": one.high}
+            {
+                "settings": one.name,
+                **self.values[one.name],
+                self.ranking.metric: one.value,
+                "low": one.low,
+                "high": one.high,
+            }
             | ({"above_best": gap.value, "above_best_low": gap.low, "above_best_high": gap.high} if gap and n else {})
             for n, (one, gap) in enumerate(zip(self.ranking.results, gaps, strict=True))
         ]
@@ -53,7 +66,9 @@ def sweep(method: str, /, *, vary: Mapping[str, Sequence[Any]], output: str | Pa
     with held-out records. The same call goes on after a stop.
     """
     if not vary or not all(vary.values()):
-        raise UserError("no setting has values to try", where="vary", fix='Give some: vary={"method.beta": [0.1, 0.5]}.')
+        raise UserError(
+            "no setting has values to try", where="vary", fix='Give some: vary={"method.beta": [0.1, 0.5]}.'
+        )
     from preftune.cli.sweep import folder_name, must_hold_out
 
     must_hold_out(settings.get("eval_data"), settings.get("eval_fraction"))
@@ -68,7 +83,9 @@ def sweep(method: str, /, *, vary: Mapping[str, Sequence[Any]], output: str | Pa
         ranked, of = rank_settings(read_runs(folders))
         varied = [name for name in vary if not (ranked and ranked.seeds and name == SEED)]
         settings_of = {name: dict(flat(run.manifest.config)) for name, run in of.items()}
-        return Sweep(runs, page, ranked, {name: {key: known.get(key) for key in varied} for name, known in settings_of.items()})
+        return Sweep(
+            runs, page, ranked, {name: {key: known.get(key) for key in varied} for name, known in settings_of.items()}
+        )
 
 
 def _with(settings: Mapping[str, Any], chosen: Mapping[str, Any]) -> dict[str, Any]:

@@ -80,7 +80,9 @@ def train(
     named = {"model": model, "data": data, "output": output}
     with explained():
         try:
-            name, resolved = resolve(method, config, {**{key: value for key, value in named.items() if value is not None}, **settings})
+            name, resolved = resolve(
+                method, config, {**{key: value for key, value in named.items() if value is not None}, **settings}
+            )
         except MissingSetting as missing:
             if missing.name != "judge":
                 raise
@@ -107,7 +109,9 @@ class Run:
     def _manifest(self) -> RunManifest:
         manifest = read_manifest(self.folder)
         if manifest is None:
-            raise UserError("there is no run here", where=str(self.folder), fix="Give the output folder of a training run.")
+            raise UserError(
+                "there is no run here", where=str(self.folder), fix="Give the output folder of a training run."
+            )
         return manifest
 
     @property
