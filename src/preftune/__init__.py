@@ -1,4 +1,4 @@
-"""Preftune: from human feedback to an aligned language model.
+"""Preftune: an RLHF toolkit, from human feedback to an aligned language model.
 
 For notebooks and scripts:
 
@@ -7,7 +7,7 @@ For notebooks and scripts:
     run = preftune.train("dpo", model="smollm2", data="pairs.jsonl", output="runs/dpo")
     run.model().reply("Hello!")
 
-PyTorch is loaded at the first use of a function, not by `import preftune`.
+PyTorch is imported when a function is first used, not by `import preftune`.
 """
 
 import sys
@@ -17,16 +17,17 @@ from typing import TYPE_CHECKING, Any
 from preftune.earlier import MOVED, Earlier
 
 if TYPE_CHECKING:
+    from preftune import extend as extend
     from preftune.cli.api.compare import Comparison
     from preftune.cli.api.data import Records, read
+    from preftune.cli.api.evaluate import evaluate
     from preftune.cli.api.evaluation import Evaluation
+    from preftune.cli.api.head_to_head import compare
     from preftune.cli.api.models import Policy, Reward, load_policy, load_reward
+    from preftune.cli.api.sampling import converse, sample
+    from preftune.cli.api.scoring import score
     from preftune.cli.api.sweep import Sweep, sweep
     from preftune.cli.api.training import Run, train
-    from preftune.cli.compare import compare
-    from preftune.cli.evaluate import evaluate
-    from preftune.cli.sample import converse, sample
-    from preftune.cli.score import score
     from preftune.errors import UserError
     from preftune.experiments.export.command import export
     from preftune.experiments.export.forms import Exported
@@ -63,43 +64,50 @@ __all__ = [
 ]
 
 _MODULES = {
-    "cli.api.compare": ("Comparison",),
-    "cli.api.data": ("Records", "read"),
-    "cli.api.models": ("Policy", "Reward", "load_policy", "load_reward"),
-    "cli.api.sweep": ("Sweep", "sweep"),
-    "cli.api.training": ("Run", "train"),
-    "cli.api.evaluation": ("Evaluation",),
-    "cli.compare": ("compare",),
-    "cli.evaluate": ("evaluate",),
-    "cli.sample": ("converse", "sample"),
-    "cli.score": ("score",),
-    "errors": ("UserError",),
-    "experiments.export.command": ("export",),
-    "experiments.export.forms": ("Exported",),
-    "experiments.know.command": ("know",),
-    "experiments.know.knowledge": ("Knowledge",),
-    "experiments.know.questions": ("write_questions",),
+    "preftune.cli.api.compare": ("Comparison",),
+    "preftune.cli.api.data": ("Records", "read"),
+    "preftune.cli.api.models": ("Policy", "Reward", "load_policy", "load_reward"),
+    "preftune.cli.api.sweep": ("Sweep", "sweep"),
+    "preftune.cli.api.training": ("Run", "train"),
+    "preftune.cli.api.evaluation": ("Evaluation",),
+    "preftune.cli.api.head_to_head": ("compare",),
+    "preftune.cli.api.evaluate": ("evaluate",),
+    "preftune.cli.api.sampling": ("converse", "sample"),
+    "preftune.cli.api.scoring": ("score",),
+    "preftune.errors": ("UserError",),
+    "preftune.experiments.export.command": ("export",),
+    "preftune.experiments.export.forms": ("Exported",),
+    "preftune.experiments.know.command": ("know",),
+    "preftune.experiments.know.knowledge": ("Knowledge",),
+    "preftune.experiments.know.questions": ("write_questions",),
 }
+"""The module that defines each public name. It is imported on first access."""
+
+# First in the list: otherwise Python would import a moved package's modules a second time, under their old names.
+sys.meta_path.insert(0, Earlier())
 
 
-sys.meta_path.insert(
-    0, Earlier()
-)  # first, as Python also finds what is in a moved package by the package's folder, as another module
+def _import_lazily(module: str) -> Any:
+    from preftune.cli.preload import set_up_pytorch
+
+    set_up_pytorch()
+    return import_module(module)
 
 
-def __getattr__(name: str) -> Any:
-    if name == "__version__":
-        return import_module("preftune.version").version()
-    for module, names in _MODULES.items():
-        if name in names:
-            from preftune.cli.preload import set_up_pytorch
+if not TYPE_CHECKING:  # a visible `__getattr__` would make type checkers accept misspelt names
 
-            set_up_pytorch()
-            return getattr(import_module(f"preftune.{module}"), name)
-    if f"preftune.{name}" in MOVED:
-        return import_module(f"preftune.{name}")
-    raise AttributeError(f"module 'preftune' has no attribute {name!r}")
+    def __getattr__(name: str) -> Any:
+        if name == "__version__":
+            return import_module("preftune.version").version()
+        if name == "extend":
+            return _import_lazily("preftune.extend")
+        for module, names in _MODULES.items():
+            if name in names:
+                return getattr(_import_lazily(module), name)
+        if f"preftune.{name}" in MOVED:
+            return import_module(f"preftune.{name}")
+        raise AttributeError(f"module 'preftune' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
-    return [*globals(), *__all__]
+    return list({*globals(), *__all__, "extend"})

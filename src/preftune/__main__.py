@@ -1,4 +1,4 @@
-"""The command `preftune`, also as `python -m preftune`."""
+"""Entry point of the `preftune` command and of `python -m preftune`."""
 
 import sys
 
@@ -8,7 +8,7 @@ from preftune.runs.signals import let_interrupts_in
 
 
 def main() -> None:
-    """Run the command line. What may restart the process comes first, so that the commands are imported once."""
+    """Run the command line. Preloading may restart the process, so it happens before the commands are imported."""
     try:
         let_interrupts_in()
         set_up_pytorch()

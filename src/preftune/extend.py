@@ -1,6 +1,7 @@
-"""What losses, methods, rewards and environments of your own import: the names of this module stay.
+"""The stable extension API for custom losses, methods, rewards and environments.
 
-A method is a `Method` with a `RecordLoss` (it learns from given records) or made by `online_method` with a `PolicyGradient`.
+An offline method is a `Method` with a `RecordLoss`. An online method is made by `online_method` from a
+`PolicyGradient`.
 """
 
 from preftune.data.packing.batch import Batch

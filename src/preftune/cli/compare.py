@@ -1,20 +1,18 @@
-"""`preftune compare` and `preftune.compare`: models head to head on the same prompts."""
+"""The command `preftune compare`: print win rates and Elo ratings of models on the same prompts."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from preftune.cli import options
-from preftune.cli.api.data import Data
+from preftune.cli.api.head_to_head import compare
 from preftune.cli.commands import command
-from preftune.config.choices import Precision
 from preftune.config.missing import must_exist
 from preftune.errors import UserError
-from preftune.language import listed, t
+from preftune.language import listed, speaking, t
 from preftune.text import read_text
 
 if TYPE_CHECKING:
@@ -22,60 +20,12 @@ if TYPE_CHECKING:
 
     from preftune.cli.api.before_after import BeforeAfter
     from preftune.cli.api.compare import Answers, Comparison
-    from preftune.cli.api.models import Model
 
 _JUDGE = (
-    "A reward model, a rule or a .yaml file with a judge, which score each answer; or a language model (also https://HOST/v1#MODEL), which "
-    "chooses between two answers. Without it you get the answers side by side, and the command that lets people judge them."
+    "A reward model, a rule or a .yaml file with a judge, which score each answer; "
+    "or a language model (also https://HOST/v1#MODEL), which chooses between two answers. "
+    "Without it you get the answers side by side, and the command that lets people judge them."
 )
-
-
-def compare(
-    models: Sequence[Model],
-    prompts: Data,
-    judge: Any,
-    *,
-    output: str | Path = "runs/comparison",
-    n: int = 1,
-    temperature: float = 0.0,
-    max_new_tokens: int = 256,
-    seed: int = 0,
-    question: str | None = None,
-    max_length: int = 4096,
-    precision: Precision = "auto",
-    level: float = 0.95,
-    **options: Any,
-) -> Comparison:
-    """Let models answer the same prompts, and let a judge say whose answers are better, as `preftune compare` does.
-
-    `models` can also be files of answers. `judge` is a reward model, a rule or a reward function, which score each answer; or a language
-    model (also "https://HOST/v1#MODEL"), which is asked to choose, in both orders. `question` is its question, with {prompt}, {a} and {b}.
-    The same call continues after a stop, and nothing is done twice. `options` are those of `preftune.read`, and `documents`, a folder with
-    what is known: what stands nowhere there is marked in the answers.
-
-    output: Folder for answers, verdicts, figures and the page.
-    n: Answers of each model to each prompt.
-    max_length: Longest prompt and answer that a reward model reads, in tokens.
-    """
-    from preftune.cli.api.compare import answers, chooses, judged, require_judge
-    from preftune.cli.api.errors import explained
-
-    with explained():
-        require_judge(judge, question)  # before the models answer
-        sampling: dict[str, Any] = {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
-        found = answers(
-            models,
-            prompts,
-            output=output,
-            precision=precision,
-            images=not chooses(judge),
-            level=level,
-            **sampling,
-            **options,
-        )
-        return judged(
-            found, judge, Path(output), question=question, max_length=max_length, precision=precision, level=level
-        )
 
 
 @command(
@@ -90,7 +40,8 @@ def compare_command(
         list[str],
         typer.Argument(
             metavar="MODEL MODEL...",
-            help="Folders, Hub ids, https://HOST/v1#MODEL, or files of answers. Or the folder of one run: its model before and after.",
+            help="Folders, Hub ids, https://HOST/v1#MODEL, or files of answers. "
+            "Or the folder of one run: its model before and after.",
             show_default=False,
         ),
     ],
@@ -104,7 +55,8 @@ def compare_command(
     documents: Annotated[
         Path | None,
         typer.Option(
-            help="Folder with what is known. What answers state and no text there says is marked.", show_default=False
+            help="Folder with your documents. Claims in the answers that are not found there are marked.",
+            show_default=False,
         ),
     ] = None,
     question: Annotated[
@@ -122,92 +74,105 @@ def compare_command(
         raise UserError("no such file", where=str(question))
     from preftune.cli.api.before_after import before_and_after, is_run
     from preftune.cli.api.compare import answers
-    from preftune.cli.console import results_console, say
+    from preftune.cli.console import say
     from preftune.evaluation.ability import ability, cost, remedy
     from preftune.evaluation.reports.versus import write_answers
     from preftune.judges.invented import summary
-    from preftune.language import speaking
 
-    given |= {"documents": documents} if documents else {}
-    judging: dict[str, Any] = {name: given.pop(name) for name in ("max_length", "level")}
-    judging["question"] = None if question is None else read_text(question)
-    result, new = None, is_run(models)
+    if documents:
+        given["documents"] = documents
+    judge_options: dict[str, Any] = {name: given.pop(name) for name in ("max_length", "level")}
+    judge_options["question"] = None if question is None else read_text(question)
+    comparison = None
+    compares_run = is_run(models)
     with speaking(language):
-        if new:
-            asked = None if prompts == [HELD_OUT] else prompts
-            of_run = before_and_after(models[0], asked, judge, **judging, **given)
-            say(about(of_run))
-            if tested := ability(Path(models[0])):
-                say(listed(filter(None, (cost(tested), remedy(tested))), " "))
-            found, result = of_run.answers, of_run.comparison
+        if compares_run:
+            prompt_files = None if prompts == [HELD_OUT] else prompts
+            change = before_and_after(models[0], prompt_files, judge, **judge_options, **given)
+            say(about(change))
+            if forgetting := ability(Path(models[0])):
+                say(listed(filter(None, (cost(forgetting), remedy(forgetting))), " "))
+            collected = change.answers
+            comparison = change.comparison
         elif judge is None:
-            found = answers(models, prompts, level=judging["level"], **given)
+            collected = answers(models, prompts, level=judge_options["level"], **given)
         else:
-            result = compare(models, prompts, judge, **judging, **given)
-            found = result.answers
-        if found.invented:
-            say(summary(found.invented.values(), found.names))
-        for warning in hollow(found, new=new):
+            comparison = compare(models, prompts, judge, **judge_options, **given)
+            collected = comparison.answers
+        if collected.invented:
+            say(summary(collected.invented.values(), collected.names))
+        for warning in hollow(collected, new=compares_run):
             say(warning)
-        page = (
-            write_answers(given["output"], found.records, found.facts, found.missing) if result is None else result.page
-        )
-    if result is not None:
-        with speaking():
-            console = results_console(highlight=False)
-            console.print(table(result))
-            if len(result.answers.names) > 2:
-                console.print(ladder(result))
-            for line in (*repr(result).splitlines(), about_judge(result)):
-                console.print(line, soft_wrap=True, markup=False)
+        if comparison is None:
+            page = write_answers(given["output"], collected.records, collected.facts, collected.missing)
+        else:
+            page = comparison.page
+    if comparison is not None:
+        _print_comparison(comparison)
     say(t("All answers side by side: {page}", page))
-    if result is None:
-        say(
-            t(
-                "Let people judge the answers:\n  preftune feedback add {files}\n  preftune app",
-                " ".join(map(str, found.files)),
-            )
-        )
+    if comparison is None:
+        files = " ".join(map(str, collected.files))
+        say(t("Let people judge the answers:\n  preftune feedback add {files}\n  preftune app", files))
+
+
+def _print_comparison(comparison: Comparison) -> None:
+    from preftune.cli.console import results_console
+
+    with speaking():
+        console = results_console(highlight=False)
+        console.print(table(comparison))
+        if len(comparison.answers.names) > 2:
+            console.print(ladder(comparison))
+        for line in (*repr(comparison).splitlines(), about_judge(comparison)):
+            console.print(line, soft_wrap=True, markup=False)
 
 
 def hollow(found: Answers, *, new: bool) -> list[str]:
-    """A warning for each model whose answers say nothing. The second may be the first after a training (`new`): do they now begin alike?"""
+    """Return a warning for each model with empty or repetitive answers.
+
+    With `new`, the second model is the first one after training, and it is also checked for answers that now all begin
+    alike (mode collapse).
+    """
     from preftune.evaluation.texts import broken, misleading
 
-    said = [[one.responses[side].text for one in found.records] for side in range(len(found.names))]
+    texts_by_model = []
+    for index in range(len(found.names)):
+        texts_by_model.append([record.responses[index].text for record in found.records])
     if new:
-        return [warning] if (warning := misleading(*said)) else []
-    text = "{name}: {n} of {all} answers are empty or repeat themselves."
-    return [
-        t(text, name=name, n=count, all=len(texts))
-        for name, texts in zip(found.names, said, strict=True)
-        if (count := broken(texts))
-    ]
+        warning = misleading(*texts_by_model)
+        return [warning] if warning else []
+    template = "{name}: {n} of {all} answers are empty or repeat themselves."
+    warnings = []
+    for name, texts in zip(found.names, texts_by_model, strict=True):
+        if count := broken(texts):
+            warnings.append(t(template, name=name, n=count, all=len(texts)))
+    return warnings
 
 
 def about(result: BeforeAfter) -> str:
-    """What is known of a run before anybody has judged the new answers."""
+    """Describe what is known about a run before its new answers are judged: its held-out preference accuracy."""
     from preftune.evaluation.reports.words import interval, share
 
-    lines = [t("{n} prompts left out: the model was trained on them.", result.left_out)] if result.left_out else []
+    lines = []
+    if result.left_out:
+        lines.append(t("{n} prompts left out: the model was trained on them.", result.left_out))
     if result.leaning is not None:
         rate = result.leaning.agrees
-        learned = (
-            "it learned more than length"
-            if result.leaning.more_than_length.low > 0
-            else "it may have learned only length"
+        if result.leaning.more_than_length.low > 0:
+            conclusion = "it learned more than length"
+        else:
+            conclusion = "it may have learned only length"
+        template = (
+            "On {n} comparisons by people that it was not trained on, the new model leans to the preferred response "
+            "in {share} ({interval}). Guessing gives 50%, always the longer response {longer}: {learned}."
         )
-        text = (
-            "On {n} comparisons by people that it was not trained on, the new model leans to the preferred response in {share} "
-            "({interval}). Guessing gives 50%, always the longer response {longer}: {learned}."
-        )
-        between = interval(rate.low, rate.high, "accuracy")
-        lines.append(t(text, rate.n, share(rate.value), between, share(result.leaning.longer), t(learned)))
+        bounds = interval(rate.low, rate.high, "accuracy")
+        lines.append(t(template, rate.n, share(rate.value), bounds, share(result.leaning.longer), t(conclusion)))
     return listed(lines or [t("No judgement of people was held out of the training.")], "\n")
 
 
 def table(result: Comparison) -> Table:
-    """Every pair of models in one row."""
+    """Return a table with the win rate of each pair of models."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
@@ -217,20 +182,20 @@ def table(result: Comparison) -> Table:
     caption = t("Win rates count a tie as half a win. The interval holds however often you look.")
     rows = Table(box=box.SIMPLE, caption=caption, caption_justify="left")
     rows.add_column(t("models"))
-    between = t("{level:.0%} interval", result.standings.longer_wins.level)
-    for name in (t("better"), t("tie"), t("worse"), t("win rate"), between, t("at equal length")):
+    interval_title = t("{level:.0%} interval", result.standings.longer_wins.level)
+    for name in (t("better"), t("tie"), t("worse"), t("win rate"), interval_title, t("at equal length")):
         rows.add_column(name, justify="right")
     for duel in result.standings.duels:
         rate = duel.win_rate
         counts = (str(duel.wins), str(duel.ties), str(duel.losses))
-        between = interval(rate.low, rate.high, "accuracy")
+        bounds = interval(rate.low, rate.high, "accuracy")
         pair = Text(t("{first} against {second}", duel.first, duel.second))
-        rows.add_row(pair, *counts, share(rate.value), between, share(duel.equal_length.value))
+        rows.add_row(pair, *counts, share(rate.value), bounds, share(duel.equal_length.value))
     return rows
 
 
 def ladder(result: Comparison) -> Table:
-    """All models from the best to the worst; those that cannot be told apart share ranks."""
+    """Return a table of Elo ratings, best first. Models without a significant difference share ranks."""
     from rich import box
     from rich.table import Table
 
@@ -240,18 +205,18 @@ def ladder(result: Comparison) -> Table:
     rows.add_column(t("model"))
     for name in (t("rank"), t("Elo points"), t("95% interval")):
         rows.add_column(name, justify="right")
-    for one in result.standings.ladder.ratings:
-        rank = (
-            f"{one.best_rank}"
-            if one.best_rank == one.worst_rank
-            else t("{first} to {last}", one.best_rank, one.worst_rank)
-        )
-        rows.add_row(one.model, rank, fixed(one.points, 0), t("{low} to {high}", fixed(one.low, 0), fixed(one.high, 0)))
+    for rating in result.standings.ladder.ratings:
+        if rating.best_rank == rating.worst_rank:
+            rank = f"{rating.best_rank}"
+        else:
+            rank = t("{first} to {last}", rating.best_rank, rating.worst_rank)
+        bounds = t("{low} to {high}", fixed(rating.low, 0), fixed(rating.high, 0))
+        rows.add_row(rating.model, rank, fixed(rating.points, 0), bounds)
     return rows
 
 
 def about_judge(result: Comparison) -> str:
-    """What is known about the judge, as one line."""
+    """Return the judge's diagnostics, such as its position and length bias, as one line."""
     from preftune.evaluation.reports.versus import about_judge as rows_about
 
     rows = rows_about(result.standings, result.verdicts)

@@ -1,4 +1,4 @@
-"""Options that several commands share, each declared once."""
+"""Typer options shared by several commands, and a decorator that derives options from a function's signature."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ Facts = Annotated[
     str | None,
     typer.Option(
         "--facts",
-        help="Folder with your documents, or one of them: what they say about a question stands before it.",
+        help="Folder with your documents, or one document. Passages retrieved from them are added to the prompt (RAG).",
         show_default=False,
     ),
 ]
@@ -78,11 +78,11 @@ MaxNewTokens = Annotated[int, typer.Option(min=1, help="Longest response, in tok
 Tools = Annotated[
     str | None,
     typer.Option(
-        help="Tools that the model can call: calculator, python, or your own as file.py:function, separated by commas."
+        help="Tools that the model can call, separated by commas: calculator, python, or a custom file.py:function."
     ),
 ]
 Environment = Annotated[
-    str | None, typer.Option(help="What the model talks to over several turns: a class of your own, as file.py:Class.")
+    str | None, typer.Option(help="A custom environment for multi-turn conversations, as file.py:Class.")
 ]
 MaxTurns = Annotated[int, typer.Option(min=1, help="With --tools or --environment: most turns of the model.")]
 Seed = Annotated[int, typer.Option(min=0, help="Random seed.")]
@@ -104,56 +104,83 @@ Language = Annotated[
 ]
 
 
+def split_tools(tools: str | None) -> Sequence[str]:
+    """Split the value of `--tools` into names."""
+    return tools.split(",") if tools else ()
+
+
 def like(
     *functions: Callable[..., Any], without: Sequence[str] = ()
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Give a command the other parameters of Python functions, with their defaults, but `without` some. It gets their values as `**given`.
+    """Return a decorator that adds the parameters of API functions to a command as options, except those in `without`.
 
-    An option of this file has the name of its parameter: `TopP` is for `top_p`. Others have the type and the default of their parameter.
-    What a function's docstring says of one, as `name: text`, is its help. A parameter that the command has itself takes the default, too.
+    The command receives their values as `**given`. A parameter uses the shared option of the same name in this module
+    (`TopP` for `top_p`), or else gets an option of its annotated type. A line `name: text` in the function's docstring
+    is its help. A parameter that the command declares itself only inherits the default.
     """
 
-    def mark(command: Callable[..., None]) -> Callable[..., None]:
-        own = {
-            name: one
-            for name, one in signature(command, eval_str=True).parameters.items()
-            if one.kind is not one.VAR_KEYWORD
-        }
-        made = dict[str, Parameter]()
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        declared = _get_named_parameters(signature(command, eval_str=True))
+        added: dict[str, Parameter] = {}
         for function in functions:
-            texts = dict(_TEXT.findall(getdoc(function) or ""))
-            for name, one in signature(function).parameters.items():
-                if name in own and own[name].default is one.empty and one.default not in (one.empty, None):
-                    own[name] = own[name].replace(default=one.default)
-                elif name not in (*own, *made, *without) and one.kind is not one.VAR_KEYWORD:
-                    made[name] = one.replace(annotation=_option(function, one, texts.get(name)), kind=one.KEYWORD_ONLY)
-        needed = [one for one in own.values() if one.default is one.empty]
-        rest = [one.replace(kind=one.KEYWORD_ONLY) for one in own.values() if one.default is not one.empty]
-        command.__signature__ = Signature([*needed, *made.values(), *rest])  # type: ignore[attr-defined]
+            help_texts = dict(_TEXT.findall(getdoc(function) or ""))
+            for name, parameter in _get_named_parameters(signature(function)).items():
+                if name in declared:
+                    if declared[name].default is Parameter.empty and parameter.default not in (Parameter.empty, None):
+                        declared[name] = declared[name].replace(default=parameter.default)
+                elif name not in added and name not in without:
+                    annotation = _option(function, parameter, help_texts.get(name))
+                    added[name] = parameter.replace(annotation=annotation, kind=Parameter.KEYWORD_ONLY)
+        required = []
+        optional = []
+        for parameter in declared.values():
+            if parameter.default is Parameter.empty:
+                required.append(parameter)
+            else:
+                optional.append(parameter.replace(kind=Parameter.KEYWORD_ONLY))
+        command.__signature__ = Signature([*required, *added.values(), *optional])  # type: ignore[attr-defined]
         return command
 
-    return mark
+    return decorate
 
 
 _TEXT = re.compile(r"^(\w+): (.+(?:\n  .+)*)", re.MULTILINE)
+"""Matches `name: text` in a docstring, with indented continuation lines."""
 
 
-def _option(function: Callable[..., Any], parameter: Parameter, text: str | None) -> Any:
+def _get_named_parameters(function_signature: Signature) -> dict[str, Parameter]:
+    """Return all parameters except `**kwargs`, by name."""
+    parameters = function_signature.parameters
+    return {name: parameter for name, parameter in parameters.items() if parameter.kind is not Parameter.VAR_KEYWORD}
+
+
+def _resolve_option_type(function: Callable[..., Any], parameter: Parameter) -> Any:
+    """Return the type that typer should parse for a parameter."""
+    # Evaluate only this annotation: the others may use names that are imported only for type checking.
+    holder = SimpleNamespace(__annotations__={"it": parameter.annotation})
+    hint = get_type_hints(holder, vars(sys.modules[function.__module__]))["it"]
+    if hint is Any:
+        return str
+    if Path in get_args(hint):
+        return Path | None
+    return hint
+
+
+def _option(function: Callable[..., Any], parameter: Parameter, help_text: str | None) -> Any:
+    """Return the `Annotated[type, typer.Option(...)]` for a parameter of an API function."""
     shared = globals().get(parameter.name.title().replace("_", ""))
-    if shared is None:
-        hints = get_type_hints(
-            SimpleNamespace(__annotations__={"it": parameter.annotation}), vars(sys.modules[function.__module__])
-        )
-        kind = str if hints["it"] is Any else Path | None if Path in get_args(hints["it"]) else hints["it"]
-        option = typer.Option(
-            *[f"--{parameter.name.replace('_', '-')}"] * (kind is bool)
-        )  # without a second flag for False
+    if shared is not None:
+        option_type, option = get_args(shared)
     else:
-        kind, option = get_args(shared)
+        option_type = _resolve_option_type(function, parameter)
+        # Naming the flag explicitly keeps typer from adding `--no-...`.
+        flags = [f"--{parameter.name.replace('_', '-')}"] if option_type is bool else []
+        option = typer.Option(*flags)
     option = copy(option)
     option.show_default = True
-    option.help = re.sub(r"\s+", " ", text) if text else option.help
-    return Annotated[kind, option]
+    if help_text:
+        option.help = re.sub(r"\s+", " ", help_text)
+    return Annotated[option_type, option]
 
 
 def _reading(
@@ -167,4 +194,4 @@ def _reading(
 
 
 reads_data = like(_reading)
-"""Give a command the options of `preftune.read`."""
+"""Decorator that adds the options of `preftune.read` to a command."""

@@ -1,10 +1,9 @@
-"""`preftune sweep`: a run for each combination of settings, one after the other or one on each GPU, and which of them is best."""
+"""The command `preftune sweep`: a hyperparameter grid search, with runs in sequence or one on each GPU."""
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -12,13 +11,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from hashlib import sha256
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
+from preftune.cli.api.sweep import folder_name, must_hold_out
 from preftune.cli.words import is_setting, joined, resolve
 from preftune.errors import EXIT_NONFINITE, EXIT_SIGINT, EXIT_SIGTERM, EXIT_USER, UserError
 from preftune.language import speaking, t
@@ -28,17 +27,19 @@ if TYPE_CHECKING:
     from preftune.config.run import RunConfig
 
 PAUSE = 0.05
-"""Seconds between two looks at the processes."""
+"""Seconds between two polls of the processes."""
+_STOP_SIGNALS = {EXIT_SIGINT: signal.SIGINT, EXIT_SIGTERM: signal.SIGTERM}
+"""The signal that stopped a run, by its exit code."""
 
 
 @dataclass(frozen=True)
 class Trial:
-    """One run of a sweep: the settings that vary, by name, and its command."""
+    """One run of a sweep: the values of the varied settings, and its command."""
 
     settings: Mapping[str, str]
     folder: Path
     words: tuple[str, ...]
-    """What follows `preftune`."""
+    """The command-line arguments after `preftune`."""
     config: RunConfig
 
     @property
@@ -48,11 +49,13 @@ class Trial:
 
 
 def trials(words: Sequence[str]) -> tuple[Path, list[Trial]]:
-    """The folder of the sweep, and a trial for each combination of settings with several values.
+    """Return the sweep's folder and a trial for each combination of the settings that have several values.
 
-    Raises UserError for the mistakes of all of them, before any runs.
+    Validates all trials before any of them runs, and raises UserError.
     """
-    varied, fixed, output = dict[str, list[str]](), list[str](), ""
+    varied: dict[str, list[str]] = {}
+    fixed: list[str] = []
+    output = ""
     for word in joined(words):
         key, _, value = word.partition("=")
         values = split(value) if is_setting(word) else [value]
@@ -69,43 +72,34 @@ def trials(words: Sequence[str]) -> tuple[Path, list[Trial]]:
             "no setting has several values", fix="Write them with commas: preftune sweep dpo.yaml lr=1e-6,5e-6,1e-5"
         )
     combinations = [dict(zip(varied, values, strict=True)) for values in product(*varied.values())]
-    folder = Path(output or f"{resolve([*fixed, *_words(combinations[0])])[1].output}-sweep")
-    made = []
+    if not output:
+        _, first_config = resolve([*fixed, *_words(combinations[0])])
+        output = f"{first_config.output}-sweep"
+    folder = Path(output)
+    planned = []
     for settings in combinations:
-        own = folder / folder_name(settings)
-        command = [*fixed, *_words(settings), f"output={json.dumps(str(own))}"]
+        trial_folder = folder / folder_name(settings)
+        command = [*fixed, *_words(settings), f"output={json.dumps(str(trial_folder))}"]
         _, config = resolve(command, start=True)
         must_hold_out(config.eval_data, config.eval_fraction)
-        made.append(Trial(settings, own, ("train", *command), config))
-    return folder, made
-
-
-def must_hold_out(data: Any, fraction: float | None) -> None:
-    """Raise UserError where the runs of a sweep would have no held-out records."""
-    if not data and not fraction:
-        raise UserError(
-            "a sweep compares its runs on held-out records, and there are none",
-            fix="Add eval_fraction=0.1 or eval_data=FILE.",
-        )
+        planned.append(Trial(settings, trial_folder, ("train", *command), config))
+    return folder, planned
 
 
 def split(value: str) -> list[str]:
-    """The parts between the commas that are in no bracket: `[a,b],[c]` has two."""
-    parts, depth = [""], 0
-    for letter in value:
-        depth += (letter in "[{") - (letter in "]}")
-        if letter == "," and depth == 0:
+    """Split at the commas outside of brackets: `[a,b],[c]` has two parts."""
+    parts = [""]
+    depth = 0
+    for character in value:
+        if character in "[{":
+            depth += 1
+        elif character in "]}":
+            depth -= 1
+        if character == "," and depth == 0:
             parts.append("")
         else:
-            parts[-1] += letter
+            parts[-1] += character
     return [part.strip() for part in parts]
-
-
-def folder_name(settings: Mapping[str, str]) -> str:
-    """The name of a trial's folder. It depends on the trial's own settings alone, so that a sweep can get more values later."""
-    name = "_".join(f"{key}-{value}" for key, value in settings.items())
-    plain = re.sub(r"[^\w.+-]+", "-", name).strip("-")
-    return plain if plain == name and len(name) <= 100 else f"{plain[:80]}-{sha256(name.encode()).hexdigest()[:6]}"
 
 
 def _words(settings: Mapping[str, str]) -> list[str]:
@@ -113,7 +107,10 @@ def _words(settings: Mapping[str, str]) -> list[str]:
 
 
 def is_finished(trial: Trial) -> bool:
-    """Whether the run has ended with these settings, and no file of its data is newer. If in doubt, `preftune train` decides."""
+    """Return whether the run has finished with these settings and none of its data files is newer.
+
+    If in doubt, returns False and leaves the decision to `preftune train`.
+    """
     from preftune.runs.begun import MAY_CHANGE, as_today
     from preftune.runs.directory import FINAL
     from preftune.runs.manifest import RUN_FILE, changes, read_manifest
@@ -121,28 +118,31 @@ def is_finished(trial: Trial) -> bool:
     run = read_manifest(trial.folder)
     if run is None or run.status != "finished" or not (trial.folder / FINAL).is_dir():
         return False
-    now = run.model_copy(update={"config": trial.config.model_dump(mode="json")})
+    planned = run.model_copy(update={"config": trial.config.model_dump(mode="json")})
     files = [Path(name) for names in run.data for name in names.split(", ")]
     newest = max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
-    return (
-        not any(changes(as_today(type(trial.config), run), now, MAY_CHANGE))
-        and newest < (trial.folder / RUN_FILE).stat().st_mtime
-    )
+    if any(changes(as_today(type(trial.config), run), planned, MAY_CHANGE)):
+        return False
+    return newest < (trial.folder / RUN_FILE).stat().st_mtime
 
 
 def gpus(configs: Sequence[RunConfig]) -> list[str]:
-    """The GPUs that take a run each, as CUDA_VISIBLE_DEVICES names them; empty if all runs use the same device one after the other."""
+    """Return the GPUs that take one run each, as CUDA_VISIBLE_DEVICES names them; empty if runs share one device."""
     if any(config.device == "cpu" for config in configs):
         return []
     import torch
 
-    named = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
     count = torch.cuda.device_count()
-    return [] if count < 2 else named[:count] if named != [""] else [str(number) for number in range(count)]
+    if count < 2:
+        return []
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    if visible:
+        return visible.split(",")[:count]
+    return [str(index) for index in range(count)]
 
 
 def start(trial: Trial, gpu: str | None) -> subprocess.Popen[bytes]:
-    """Start the run. On one of several GPUs it prints into `output.txt` in its folder, else to the terminal."""
+    """Start the run's process. With a `gpu` it logs to `output.txt` in its folder, otherwise to the terminal."""
     command = [sys.executable, "-P", "-m", "preftune", *trial.words]
     if gpu is None:
         with interrupts_wait():
@@ -155,61 +155,66 @@ def start(trial: Trial, gpu: str | None) -> subprocess.Popen[bytes]:
 
 @dataclass
 class Sweep:
-    """Runs under way, by the GPU that they use."""
+    """A scheduler that runs one trial at a time on each GPU."""
 
     console: Console
     start: Callable[[Trial, str | None], Any] = start
     running: dict[str | None, tuple[Trial, Any]] = field(default_factory=dict)
     stopped: int = 0
-    """The signal that ended the sweep."""
+    """The signal that stopped the sweep, or 0."""
 
     def run(self, every: Sequence[Trial], places: Sequence[str | None]) -> dict[str, int]:
-        """Run the trials that are not finished; the exit code of each one that did not end well, by its title."""
-        waiting, failed = list(enumerate(every, start=1)), dict[str, int]()
-        with self._signals():
+        """Run the unfinished trials on the GPUs in `places`. Return the exit codes of the failed ones, by title."""
+        waiting = list(enumerate(every, start=1))
+        failed: dict[str, int] = {}
+        with self._forward_signals():
             while (waiting and not self.stopped) or self.running:
                 free = [place for place in places if place not in self.running]
                 if waiting and free and not self.stopped:
                     number, trial = waiting.pop(0)
-                    title = t("{number} of {all}: {name}", number, len(every), trial.title)
-                    if is_finished(trial):
-                        self.console.print(
-                            t("{title} is finished", title), soft_wrap=True, highlight=False, markup=False
-                        )
-                        continue
-                    where = (
-                        t(" on GPU {gpu}; it prints to {folder}/output.txt", free[0], trial.folder)
-                        if free[0] is not None
-                        else ""
-                    )
-                    self.console.print(
-                        "\n" + title + where, soft_wrap=True, highlight=False, markup=False, style="bold"
-                    )
-                    process = self.start(trial, free[0])
-                    if self.stopped:  # while it was being started
-                        process.send_signal(self.stopped)
-                    self.running[free[0]] = (trial, process)
-                    continue
-                for place, (trial, process) in list(self.running.items()):
-                    if (code := process.poll()) is not None:
-                        del self.running[place]
-                        failed |= {trial.title: code} if code else {}
-                        self.stopped = self.stopped or {EXIT_SIGINT: signal.SIGINT, EXIT_SIGTERM: signal.SIGTERM}.get(
-                            code, 0
-                        )
-                time.sleep(PAUSE)
+                    self._launch(trial, t("{number} of {all}: {name}", number, len(every), trial.title), free[0])
+                else:
+                    failed |= self._collect_exited()
+                    time.sleep(PAUSE)
+        return failed
+
+    def _launch(self, trial: Trial, title: str, gpu: str | None) -> None:
+        """Start a trial, unless it is already finished."""
+        if is_finished(trial):
+            self.console.print(t("{title} is finished", title), soft_wrap=True, highlight=False, markup=False)
+            return
+        location = ""
+        if gpu is not None:
+            location = t(" on GPU {gpu}; it prints to {folder}/output.txt", gpu, trial.folder)
+        self.console.print("\n" + title + location, soft_wrap=True, highlight=False, markup=False, style="bold")
+        process = self.start(trial, gpu)
+        if self.stopped:  # the signal arrived while the process was starting
+            process.send_signal(self.stopped)
+        self.running[gpu] = (trial, process)
+
+    def _collect_exited(self) -> dict[str, int]:
+        """Free the GPUs of processes that have exited. Return the exit codes of the failed ones, by title."""
+        failed = {}
+        for gpu, (trial, process) in list(self.running.items()):
+            code = process.poll()
+            if code is None:
+                continue
+            del self.running[gpu]
+            if code:
+                failed[trial.title] = code
+            self.stopped = self.stopped or _STOP_SIGNALS.get(code, 0)
         return failed
 
     @contextmanager
-    def _signals(self) -> Iterator[None]:
-        """Pass signals on to the runs, which save and end."""
+    def _forward_signals(self) -> Iterator[None]:
+        """Forward SIGINT and SIGTERM to the runs, which save a checkpoint and exit."""
 
-        def passed_on(number: int, _: object) -> None:
+        def forward(number: int, _: object) -> None:
             self.stopped = number
             for _trial, process in self.running.values():
                 process.send_signal(number)
 
-        before = {number: signal.signal(number, passed_on) for number in (signal.SIGINT, signal.SIGTERM)}
+        before = {number: signal.signal(number, forward) for number in (signal.SIGINT, signal.SIGTERM)}
         try:
             yield
         finally:
@@ -218,27 +223,26 @@ class Sweep:
 
 
 def sweep(words: Sequence[str], console: Console, begin: Callable[[Trial, str | None], Any] = start) -> int:
-    """Run a sweep, or what is left of it, and say which run is best. Returns the exit code."""
-    folder, every = trials(words)
-    places = gpus([trial.config for trial in every])
-    gpus_used = t(", on {n} GPUs", len(places)) if places else ""
-    console.print(t("{n} runs in {folder}", len(every), folder) + gpus_used, soft_wrap=True, highlight=False)
-    under_way = Sweep(console, begin)
-    failed = under_way.run(every, places or [None])
+    """Run or resume a sweep, and print which run is best. Return the exit code."""
+    folder, planned = trials(words)
+    devices = gpus([trial.config for trial in planned])
+    gpus_used = t(", on {n} GPUs", len(devices)) if devices else ""
+    console.print(t("{n} runs in {folder}", len(planned), folder) + gpus_used, soft_wrap=True, highlight=False)
+    scheduler = Sweep(console, begin)
+    failed = scheduler.run(planned, devices or [None])
+    templates = {
+        EXIT_NONFINITE: "{run} became unstable",
+        EXIT_SIGINT: "{run} was stopped",
+        EXIT_SIGTERM: "{run} was stopped",
+    }
     for title, code in failed.items():
-        ended = {
-            EXIT_NONFINITE: "{run} became unstable",
-            EXIT_SIGINT: "{run} was stopped",
-            EXIT_SIGTERM: "{run} was stopped",
-        }
-        console.print(
-            t(ended.get(code, "{run} failed"), title), soft_wrap=True, highlight=False, markup=False, style="yellow"
-        )
-    if under_way.stopped:
+        message = t(templates.get(code, "{run} failed"), title)
+        console.print(message, soft_wrap=True, highlight=False, markup=False, style="yellow")
+    if scheduler.stopped:
         console.print("Repeat the same command to go on from there.", soft_wrap=True)
-        return EXIT_SIGINT if under_way.stopped == signal.SIGINT else EXIT_SIGTERM
-    tell(folder, every)
-    return EXIT_USER if len(failed) == len(every) else 0
+        return EXIT_SIGINT if scheduler.stopped == signal.SIGINT else EXIT_SIGTERM
+    tell(folder, planned)
+    return EXIT_USER if len(failed) == len(planned) else 0
 
 
 def tell(folder: Path, every: Sequence[Trial]) -> None:
@@ -258,14 +262,18 @@ def tell(folder: Path, every: Sequence[Trial]) -> None:
         say(t("The runs cannot be ranked: they have no result of one kind on the same held-out records."))
     else:
         with speaking():
-            behind = [t("above the best")] if any(map(ranked.behind, ranked.results)) else []
             varied = [name for name in every[0].settings if not (ranked.seeds and name == SEED)]
-            table = Table(*varied, t("held-out {metric}", t(ranked.metric)), *behind, box=None, pad_edge=False)
+            table = Table(*varied, t("held-out {metric}", t(ranked.metric)), box=None, pad_edge=False)
+            has_gaps = any(map(ranked.behind, ranked.results))
+            if has_gaps:
+                table.add_column(t("above the best"))
             for result in ranked.results:
                 settings = by_folder[runs[result.name].folder].settings
-                table.add_row(
-                    *(settings[name] for name in varied), ranked.shown(result), *(ranked.behind(result) for _ in behind)
-                )
+                cells = [settings[name] for name in varied]
+                cells.append(ranked.shown(result))
+                if has_gaps:
+                    cells.append(ranked.behind(result))
+                table.add_row(*cells)
             results_console(highlight=False, markup=False).print(table)
             say(ranked.sentence())
         if not ranked.seeds:

@@ -1,1 +1,1 @@
-"""The functions that `import preftune` offers to notebooks and scripts. The commands call them too."""
+"""The Python API: the functions and classes that `import preftune` exposes. The commands are built on them."""

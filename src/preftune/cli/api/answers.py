@@ -1,4 +1,4 @@
-"""`preftune evaluate --suite answers`: a model answers prompts, and its own answers are measured."""
+"""`preftune evaluate --suite answers`: sample from a model and measure accuracy, BLEU, ROUGE, reward and KL."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from preftune.cli.api.data import Data, dataset
-from preftune.cli.sample import converse
+from preftune.cli.api.sampling import converse
 from preftune.data import formats
 from preftune.data.formats.identity import digest
 from preftune.data.formats.recognise import OnlyPrompts
@@ -31,58 +31,67 @@ from preftune.runs.device import compute_dtype, find_device
 
 
 def evaluate_answers(request: EvaluationRequest, data: Data, *, n: int, **sampling: Any) -> EvaluationReport:
-    """Sample `n` answers to each prompt of the data, which is files or rows; `sampling` are settings of `converse`.
+    """Sample `n` answers to each prompt of `data` (files or rows) and evaluate them. `sampling` goes to `converse`.
 
-    With reference answers, the report says how many are right. With a reference model it also has the answers' KL from that model.
+    With reference answers, the report has the accuracy. With a reference model, it also has the KL divergence from it.
     """
     source = load.locate(request.model)
     reference = load.locate(request.reference) if request.reference else None
-    if reference is not None:  # before the model writes its answers
+    if reference is not None:  # fail before sampling
         load.require_same_tokens(reference, load.load_tokenizer(source), "reference model")
-    how: dict[str, Any] = {
+    read_options: dict[str, Any] = {
         "format": request.format,
         "columns": request.columns,
         "on_error": request.on_error,
         "limit": request.limit,
+        "facts": request.facts,
     }
-    how["facts"] = request.facts
-    asked = dataset(data, prompts=True, images=True, **how).examples
-    questions, about_training = for_evaluation(asked, request.model, request.eval_fraction, request.seed)
-    asked_for, reading = (data, how) if request.eval_fraction is None else (questions, {})
-    examples = converse(request.model, asked_for, n=n, **sampling, seed=request.seed, **reading)
+    all_prompts = dataset(data, prompts=True, images=True, **read_options).examples
+    held_out, about_training = for_evaluation(all_prompts, request.model, request.eval_fraction, request.seed)
+    if request.eval_fraction is None:
+        examples = converse(request.model, data, n=n, **sampling, seed=request.seed, **read_options)
+    else:
+        examples = converse(request.model, held_out, n=n, **sampling, seed=request.seed)
     answered = whole_groups(examples, n)
     prompts = [formats.prompt_key(example) for example in answered]
     hashes = {"answers": digest([example.id for example in answered])}
     records = formats.Dataset(
         tuple(answered), "prompts", examples.dropped, hashes, tokenized=list(map(in_characters, answered))
     )
-    figures = [*_rewards(answered, prompts, request.level), *answer_figures(answered, prompts, request.level)]
-    texts = [[without_thoughts(response.text) for response in example.responses] for example in answered]
+    metrics = [*_rewards(answered, prompts, request.level), *answer_figures(answered, prompts, request.level)]
+    texts = []
+    for example in answered:
+        texts.append([without_thoughts(response.text) for response in example.responses])
     notices = []
     try:
-        figures += overlap_figures(texts, _right_texts(request, data, answered), prompts, request.level)
-    except UserError as missing:  # a package; the answers were expensive
+        metrics += overlap_figures(texts, _right_texts(request, data, answered), prompts, request.level)
+    except UserError as missing:  # a missing package must not discard the samples, which were expensive
         notices.append(t("No BLEU and ROUGE: {why}", missing))
     if reference is not None:
-        figures.append(_kl(source, reference, examples, request))
-    models = {one.name: load.fingerprint(one) for one in (source, reference) if one is not None}
-    return EvaluationReport("answers", request, records, models, figures, 0, notices, about_training)
+        metrics.append(_kl(source, reference, examples, request))
+    models = {model.name: load.fingerprint(model) for model in (source, reference) if model is not None}
+    return EvaluationReport("answers", request, records, models, metrics, 0, notices, about_training)
 
 
 def _right_texts(request: EvaluationRequest, data: Data, answered: Sequence[Example]) -> list[str | None]:
-    """The one right text for each record: its reference answer, or the only response that the data has to its prompt."""
-    given: dict[str, set[str]] = {}
+    """Return each record's reference text: its reference answer, or else the data's only response to its prompt."""
+    responses: dict[str, set[str]] = {}
     with suppress(OnlyPrompts):
-        for one in dataset(data, format=request.format, columns=request.columns, on_error="skip").examples:
-            given.setdefault(formats.prompt_key(one), set()).update(response.text for response in one.responses)
-    only = {key: next(iter(texts)) for key, texts in given.items() if len(texts) == 1}
-    return [
-        only.get(formats.prompt_key(one)) if one.reference_answer is None else one.reference_answer for one in answered
-    ]
+        for example in dataset(data, format=request.format, columns=request.columns, on_error="skip").examples:
+            texts = responses.setdefault(formats.prompt_key(example), set())
+            texts.update(response.text for response in example.responses)
+    only_response = {key: next(iter(texts)) for key, texts in responses.items() if len(texts) == 1}
+    references: list[str | None] = []
+    for example in answered:
+        if example.reference_answer is None:
+            references.append(only_response.get(formats.prompt_key(example)))
+        else:
+            references.append(example.reference_answer)
+    return references
 
 
 def whole_groups(examples: Sequence[Example], n: int) -> list[Example]:
-    """One record for each prompt with its `n` answers: conversations that went other ways are records of their own."""
+    """Return one record per prompt with its `n` answers. Conversations that diverged arrive as separate records."""
     groups: list[Example] = []
     for example in examples:
         if groups and len(groups[-1].responses) < n:
@@ -93,44 +102,49 @@ def whole_groups(examples: Sequence[Example], n: int) -> list[Example]:
 
 
 def _rewards(examples: Sequence[Example], prompts: Sequence[str], level: float) -> list[Figure]:
-    """The mean reward of an environment; empty if there was none."""
-    rewards = [
-        [response.score for response in example.responses if isinstance(response.score, float)] for example in examples
-    ]
-    known = [n for n, each in enumerate(rewards) if each]
-    if not known:
+    """Return the environment's mean reward as a list of one metric; empty if there are no rewards."""
+    means = []
+    rewarded_prompts = []
+    for example, prompt in zip(examples, prompts, strict=True):
+        rewards = [response.score for response in example.responses if isinstance(response.score, float)]
+        if rewards:
+            means.append(np.mean(rewards))
+            rewarded_prompts.append(prompt)
+    if not means:
         return []
-    values = np.array([np.mean(rewards[n]) for n in known])
     about = "of the environment, for a whole conversation; those without a reward are left out"
-    return [Figures(np.asarray([prompts[n] for n in known]), level).mean("reward", "Reward", values, about, "")]
+    return [Figures(np.asarray(rewarded_prompts), level).mean("reward", "Reward", np.array(means), about, "")]
 
 
 def _kl(
     source: load.ModelSource, reference: load.ModelSource, examples: Sequence[Example], request: EvaluationRequest
 ) -> Figure:
-    """The answers' mean KL from the reference model."""
+    """Estimate the mean KL divergence from the reference model, per answer."""
     tokenized = load.load_tokenizer(source).tokenize(examples, None).tokenized
     device = find_device()
     compute = compute_dtype(request.precision, device)
-    policy, other = (
-        token_values(open_policy(one, compute=compute, device=device), tokenized, request.tokens_per_microbatch)
-        for one in (source, reference)
-    )
-    cuts = [np.cumsum([len(response) for response in record.responses])[:-1] for record in tokenized]
-    each = [
-        float(sequence_kl(np.split(p, cut), np.split(q, cut)).mean())
-        for p, q, cut in zip(policy, other, cuts, strict=True)
-    ]
-    key = {example.where: formats.prompt_key(example) for example in examples}
+
+    def compute_logprobs(model: load.ModelSource) -> Values:
+        policy = open_policy(model, compute=compute, device=device)
+        return token_values(policy, tokenized, request.tokens_per_microbatch)
+
+    policy_logprobs = compute_logprobs(source)
+    reference_logprobs = compute_logprobs(reference)
+    divergences = []
+    for record, p, q in zip(tokenized, policy_logprobs, reference_logprobs, strict=True):
+        boundaries = np.cumsum([len(response) for response in record.responses])[:-1]
+        divergences.append(float(sequence_kl(np.split(p, boundaries), np.split(q, boundaries)).mean()))
+    prompt_keys = {example.where: formats.prompt_key(example) for example in examples}
     about = f"how much the answers differ from those of {reference.name}; exact only with --temperature 1"
-    figures = Figures(np.array([key[record.where] for record in tokenized]), request.level)
-    return figures.mean("kl", "KL from the reference, per answer", np.array(each), about, "nats")
+    metrics = Figures(np.array([prompt_keys[record.where] for record in tokenized]), request.level)
+    return metrics.mean("kl", "KL from the reference, per answer", np.array(divergences), about, "nats")
 
 
 def sequence_kl(policy: Values, reference: Values) -> np.ndarray:
-    """[N] estimates of KL(policy || reference) in nats, from token log-probabilities of N responses sampled from the policy.
+    """Estimate KL(policy || reference) in nats from the token log-probabilities of N policy samples. Returns [N].
 
-    The sum over tokens of k3 = exp(-r) - 1 + r with r = log policy - log reference: unbiased at temperature 1, and never negative.
+    Sums the k3 estimator exp(-r) - 1 + r over the tokens, with r = log policy - log reference. It is unbiased at
+    temperature 1, and never negative.
     """
-    ratios = [np.clip(p - q, -20, 20) for p, q in zip(policy, reference, strict=True)]
-    return np.array([float((np.expm1(-r) + r).sum()) for r in ratios])
+    log_ratios = [np.clip(p - q, -20, 20) for p, q in zip(policy, reference, strict=True)]
+    return np.array([float((np.expm1(-r) + r).sum()) for r in log_ratios])

@@ -1,4 +1,4 @@
-"""Did a run make its model better? The model before and after answer questions that it was not trained on."""
+"""Compare a run's model before and after training, on prompts that it was not trained on."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ from preftune.statistics import Estimate
 
 @dataclass(frozen=True)
 class Leaning:
-    """How often the new model leans more to the response that people preferred than the old one does, on judgements it never saw."""
+    """Held-out preference accuracy: how often the implicit reward (new model against old) agrees with annotators."""
 
     agrees: Estimate
     longer: float
-    """What always choosing the longer response would give."""
+    """The accuracy of always choosing the longer response."""
     more_than_length: Estimate
-    """How much more often it agrees than a rule about length would."""
+    """The gain in accuracy over a length baseline."""
 
 
 @dataclass(frozen=True)
 class BeforeAfter:
-    """A run's model before and after."""
+    """The comparison of a run's model before and after training."""
 
     answers: Answers
     comparison: Comparison | None
     """None without a judge."""
     leaning: Leaning | None
-    """None where no judgement of people was held out."""
+    """None if no human preferences were held out."""
     left_out: int
-    """Questions that the model was trained on."""
+    """Number of prompts that were dropped because the model was trained on them."""
 
 
 def before_and_after(
@@ -53,22 +53,23 @@ def before_and_after(
     limit: int | None = None,
     **options: Any,
 ) -> BeforeAfter:
-    """Let the model from which a run started and the one that it made answer the prompts that were held out, or those that are given.
+    """Compare a run's initial and final model on `prompts`, by default on the prompts that the run held out.
 
-    Prompts that the model was trained on are left out. `options` are those of `compare`.
+    Prompts that the model was trained on are dropped, to avoid contamination. `options` are those of `compare`.
     """
-    reading = {name: options.pop(name) for name in ("format", "columns", "on_error") if name in options}
+    read_options = {name: options.pop(name) for name in ("format", "columns", "on_error") if name in options}
     with explained():
-        known = unseen(Path(run))
-        given = None if prompts is None else dataset(prompts, prompts=True, **reading).examples
-        unknown = known.questions(given)
-        if not unknown:
+        split = unseen(Path(run))
+        given = None if prompts is None else dataset(prompts, prompts=True, **read_options).examples
+        candidates = split.questions(given)
+        if not candidates:
             what = "the run held out no prompts" if given is None else "the model was trained on all of these prompts"
             raise UserError(what, where=str(run), fix="Give --prompts with questions that it was not trained on.")
-        leaning = _leaning(known)
-        left_out = 0 if given is None else len(given) - len(unknown)
-        count = min(limit or len(unknown), len(unknown))
-        questions = [unknown[n * len(unknown) // count] for n in range(count)]  # evenly spread: files are often sorted
+        leaning = _leaning(split)
+        left_out = 0 if given is None else len(given) - len(candidates)
+        count = min(limit or len(candidates), len(candidates))
+        # Evenly spaced, because files are often sorted.
+        questions = [candidates[index * len(candidates) // count] for index in range(count)]
         notes: dict[str, Any] = {"run": str(run), "held_out": given is None, "left_out": left_out}
         if leaning is not None:
             rate = leaning.agrees
@@ -78,35 +79,48 @@ def before_and_after(
                 "high": rate.high,
                 "n": rate.n,
                 "longer": leaning.longer,
+                "more_than_length": leaning.more_than_length.low,
             }
-            notes["leaning"]["more_than_length"] = leaning.more_than_length.low
-        judging: dict[str, Any] = {"question": None, "max_length": 4096, "level": 0.95}
-        judging |= {name: options.pop(name) for name in judging if name in options}
+        judge_options: dict[str, Any] = {
+            "question": options.pop("question", None),
+            "max_length": options.pop("max_length", 4096),
+            "level": options.pop("level", 0.95),
+        }
         if judge is not None:
-            require_judge(judge, judging["question"])
-        learned = [text for example in known.learned for text in texts_of(example)]
-        models, asked = [known.before, known.after], Records(tuple(questions))
-        found = answers(models, asked, output=output, notes=notes, known=learned, level=judging["level"], **options)
+            require_judge(judge, judge_options["question"])
+        training_texts = [text for example in split.learned for text in texts_of(example)]
+        collected = answers(
+            [split.before, split.after],
+            Records(tuple(questions)),
+            output=output,
+            notes=notes,
+            known=training_texts,
+            level=judge_options["level"],
+            **options,
+        )
         if judge is None:
-            return BeforeAfter(found, None, leaning, left_out)
-        compared = judged(found, judge, Path(output), precision=options.get("precision", "auto"), **judging)
-        return BeforeAfter(found, compared, leaning, left_out)
+            return BeforeAfter(collected, None, leaning, left_out)
+        precision = options.get("precision", "auto")
+        comparison = judged(collected, judge, Path(output), precision=precision, **judge_options)
+        return BeforeAfter(collected, comparison, leaning, left_out)
 
 
-def _leaning(known: Unseen) -> Leaning | None:
-    judged = tuple(
-        example for example in known.held_out if any(share != 0.5 for share in preferences(example).values())
-    )
-    if not judged:
+def _leaning(split: Unseen) -> Leaning | None:
+    """Compute the preference accuracy on the held-out records; None if none of them has a preference."""
+    with_preference = []
+    for example in split.held_out:
+        if any(share != 0.5 for share in preferences(example).values()):
+            with_preference.append(example)
+    if not with_preference:
         return None
-    request = EvaluationRequest(model=known.after, data=("held-out judgements",), reference=known.before)
-    report = evaluate(request, progress_console(), formats.Dataset(judged, "preftune"))
-    figures = {figure.key: figure.estimate for figure in report.figures}
-    if "accuracy" not in figures:
+    request = EvaluationRequest(model=split.after, data=("held-out judgements",), reference=split.before)
+    report = evaluate(request, progress_console(), formats.Dataset(tuple(with_preference), "preftune"))
+    metrics = {figure.key: figure.estimate for figure in report.figures}
+    if "accuracy" not in metrics:
         return None
-    return Leaning(figures["accuracy"], figures["length_accuracy"].value, figures["more_than_length"])
+    return Leaning(metrics["accuracy"], metrics["length_accuracy"].value, metrics["more_than_length"])
 
 
 def is_run(models: Sequence[str]) -> bool:
-    """Whether this is one run, and not models to be compared with each other."""
+    """Return whether `models` is a single run folder, rather than several models to compare."""
     return len(models) == 1 and (Path(models[0]) / "run.json").is_file()

@@ -1,4 +1,4 @@
-"""Compare models: their answers to the same prompts, with the same settings, judged head to head."""
+"""Head-to-head comparison: sample each model's answers to the same prompts, and judge them in pairs."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,8 @@ import numpy as np
 
 from preftune.cli.api.data import Data, Records, dataset
 from preftune.cli.api.models import Model, load_reward
+from preftune.cli.api.sampling import sample
 from preftune.cli.api.settings import judge as judge_config
-from preftune.cli.sample import sample
 from preftune.config.choices import Precision, SystemTurns
 from preftune.data import formats
 from preftune.data.facts import open_facts
@@ -53,25 +54,26 @@ class Answers:
     files: tuple[Path, ...]
     """One file of records for each model."""
     records: tuple[Example, ...]
-    """A prompt with one answer of each model. With n answers of each model there are n records for each prompt."""
+    """Each has a prompt with one answer per model. With n answers per model, there are n records for each prompt."""
     prompts: tuple[str, ...]
-    """The prompt of each record, by its key."""
+    """The prompt key of each record."""
     missing: int
-    """Prompts that not every model has answered; they are left out."""
+    """Number of prompts that were dropped because not every model answered them."""
     facts: Mapping[str, Any]
+    """Provenance: the models, their hashes, the files and the sampling settings."""
     invented: Mapping[str, Sequence[Sequence[str]]]
-    """What each answer to a record states that stands neither in its question nor in the known texts; empty without such texts."""
+    """By record id, each answer's claims that are in neither its prompt nor the known texts. Empty without texts."""
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """Models compared head to head. `comparison["a", "b"]` is the duel of two models."""
+    """The result of `preftune.compare`. `comparison["a", "b"]` has the `win_rate` of model a against model b."""
 
     answers: Answers
     verdicts: Verdicts
     standings: Standings
     page: Path
-    """The page with all answers side by side. The figures are beside it as JSON."""
+    """The HTML page with all answers side by side. The metrics are in a JSON file next to it."""
 
     def __getitem__(self, names: tuple[str, str]) -> Duel:
         duels = {(duel.first, duel.second): duel for duel in self.standings.duels}
@@ -84,12 +86,15 @@ class Comparison:
 
 
 def require_judge(judge: Any, question: str | None) -> None:
-    """Raise UserError if the judge cannot be one, or its question lacks a place for an answer."""
+    """Raise UserError if the judge is invalid, or if its prompt template lacks a placeholder."""
     if not chooses(judge) and question is not None:
         progress_console().print(
             "`question` has no effect: this judge scores each answer.", style="yellow", soft_wrap=True
         )
-    if question is not None and (missing := [place for place in PLACES if place not in question]):
+    if question is None:
+        return
+    missing = [placeholder for placeholder in PLACES if placeholder not in question]
+    if missing:
         raise UserError(t("the question lacks {missing}", ", ".join(missing)), where="question")
 
 
@@ -103,21 +108,21 @@ def judged(
     precision: Precision,
     level: float,
 ) -> Comparison:
-    """The answers with the verdicts of a judge, and the page about them."""
-    if chats := chooses(judge):
+    """Judge the answers, compute the win rates, and write the comparison page."""
+    is_pairwise = chooses(judge)
+    if is_pairwise:
         verdicts = _choices(found, os.fspath(judge), question, folder, precision)
+        problem = "the judge chose neither (A) nor (B) in any answer"
     else:
         verdicts = _scores(found, judge, folder, precision, max_length)
+        problem = "the judge could score none of the answers"
     verdicts = empty_loses(verdicts, found.records)
-    if all(np.isnan(each).all() for each in verdicts.outcomes.values()):
-        what = (
-            "the judge chose neither (A) nor (B) in any answer"
-            if chats
-            else "the judge could score none of the answers"
-        )
-        raise UserError(what, where=_name(judge), fix="Choose another judge, or change its question.")
-    read = without_thoughts if chats else str  # what the judge saw of an answer
-    lengths = [[len(read(response.text)) for response in record.responses] for record in found.records]
+    if all(np.isnan(outcomes).all() for outcomes in verdicts.outcomes.values()):
+        raise UserError(problem, where=_name(judge), fix="Choose another judge, or change its question.")
+    visible_text = without_thoughts if is_pairwise else str  # the part of an answer that the judge saw
+    lengths = []
+    for record in found.records:
+        lengths.append([len(visible_text(response.text)) for response in record.responses])
     results = standings(found.names, verdicts.outcomes, lengths, found.prompts, level)
     hashes = {**found.facts["hashes"], "judge": _hash(judge)}
     facts = {**found.facts, "hashes": hashes, "judge": _name(judge)}
@@ -142,11 +147,15 @@ def answers(
     level: float = LEVEL,
     **options: Any,
 ) -> Answers:
-    """The models' answers to the prompts, from files or sampled now, all with the same settings. Arguments as for `compare`.
+    """Collect the models' answers to the prompts: read from files, or sampled with the same settings.
 
-    `notes` are kept beside the answers. `known` are texts: what neither these nor the `documents` say is marked in the answers. Without
-    `images` prompts with some are refused: a language model that chooses between answers reads text alone. `level` is that
-    of the verdict to come: it decides what difference so many prompts can detect.
+    The other arguments are those of `compare`.
+
+    Args:
+        notes: Stored next to the answers.
+        known: Texts. Claims that are in neither these nor the `documents` are marked as hallucinations.
+        images: If False, prompts with images are rejected: a language model as judge reads only text.
+        level: The confidence level of the later verdict. It determines the smallest detectable difference.
     """
     require_one_process("preftune compare")
     if n > 1 and temperature == 0:
@@ -157,72 +166,98 @@ def answers(
         )
     if not 0 < level < 1:
         raise UserError("the confidence level must be between 0 and 1", where="level", fix="Write 0.95 for 95%.")
-    words = [os.fspath(model) for model in models]
-    if len(words) < 2:
+    paths = [os.fspath(model) for model in models]
+    if len(paths) < 2:
         raise UserError("a comparison needs two models", where="models", fix="Give two or more models.")
-    names = names_of(words)
-    for word in words:
-        if "://" not in word and not _is_file(word) and load.is_reward_model(load.locate(word)):
-            raise UserError("this is a reward model, which writes no answers", where=word, fix="Give it as --judge.")
-    sources = {one for one in (documents, options.get("facts")) if one}
-    texts = [*known, *(str(passage) for one in sources for passage in open_facts(one).passages())]
-    asked = dataset(prompts, prompts=True, images=images, **options)
+    names = names_of(paths)
+    _reject_reward_models(paths)
+    texts = list(known)
+    for source in {source for source in (documents, options.get("facts")) if source}:
+        texts.extend(map(str, open_facts(source).passages()))
+    prompt_set = dataset(prompts, prompts=True, images=images, **options)
+    examples = prompt_set.examples
     settings = {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
-    for word, name in zip(words, names, strict=True):
-        for line in about_training(asked.examples, word):
-            progress_console().print(t("{name}: {text}", name, line), style="yellow", soft_wrap=True, markup=False)
-    distinct_prompts = len({formats.prompt_key(example) for example in asked.examples})
-    power = describe_power(distinct_prompts, level, pairs=math.comb(len(words), 2), votes_per_prompt=n)
+    _warn_of_contamination(examples, paths, names)
+    distinct_prompts = len({formats.prompt_key(example) for example in examples})
+    power = describe_power(distinct_prompts, level, pairs=math.comb(len(paths), 2), votes_per_prompt=n)
     progress_console().print(power, soft_wrap=True, markup=False, highlight=False)
     folder = Path(output)
-    side_by_side.write(folder, names, asked.examples, finished=False, **(notes or {}))
-    files = [
-        Path(word)
-        if _is_file(word)
-        else sampled(word, name, asked.examples, folder / side_by_side.FOLDER, settings, precision)
-        for word, name in zip(words, names, strict=True)
-    ]
-    each = [answers_in(file, n, options.get("on_error", "auto")) for file in files]
-    whole = [example for example in asked.examples if all(formats.prompt_key(example) in known for known in each)]
-    if not whole:
-        lacking = next(
-            str(file)
-            for file, known in zip(files, each)
-            if not known.keys() & set(map(formats.prompt_key, asked.examples))
-        )
+    side_by_side.write(folder, names, examples, finished=False, **(notes or {}))
+    files = []
+    for path, name in zip(paths, names, strict=True):
+        if _is_file(path):
+            files.append(Path(path))
+        else:
+            files.append(sampled(path, name, examples, folder / side_by_side.FOLDER, settings, precision))
+    records, missing = _join_answers(examples, files, n, options.get("on_error", "auto"))
+    keys = tuple(formats.prompt_key(record) for record in records)
+    provenance = {
+        "models": dict(zip(names, map(without_secrets, paths), strict=True)),
+        "hashes": {name: _hash(path) for name, path in zip(names, paths, strict=True)},
+        "prompts": prompt_set.sha256,
+        "files": [os.path.relpath(file, folder) for file in files],
+        **({"n": n} if all(map(_is_file, paths)) else settings),
+    }
+    claims = _find_hallucinations(records, texts)
+    side_by_side.write(folder, names, records, finished=True, missing=missing, invented=claims, **(notes or {}))
+    return Answers(tuple(names), tuple(files), tuple(records), keys, missing, provenance, claims)
+
+
+def _reject_reward_models(paths: Sequence[str]) -> None:
+    for path in paths:
+        if "://" not in path and not _is_file(path) and load.is_reward_model(load.locate(path)):
+            raise UserError("this is a reward model, which writes no answers", where=path, fix="Give it as --judge.")
+
+
+def _warn_of_contamination(examples: Sequence[Example], paths: Sequence[str], names: Sequence[str]) -> None:
+    """Print a warning for each model that may have been trained on these prompts."""
+    for path, name in zip(paths, names, strict=True):
+        for line in about_training(examples, path):
+            progress_console().print(t("{name}: {text}", name, line), style="yellow", soft_wrap=True, markup=False)
+
+
+def _join_answers(
+    examples: Sequence[Example], files: Sequence[Path], n: int, on_error: formats.OnError
+) -> tuple[list[Example], int]:
+    """Return `n` records per prompt, each with one answer from each file, and the number of incomplete prompts."""
+    answers_by_file = [answers_in(file, n, on_error) for file in files]
+    records = []
+    missing = 0
+    for example in examples:
+        key = formats.prompt_key(example)
+        if not all(key in by_prompt for by_prompt in answers_by_file):
+            missing += 1
+            continue
+        for responses in zip(*(by_prompt[key] for by_prompt in answers_by_file), strict=True):
+            unscored = tuple(replace(response, score=None, rank=None) for response in responses)
+            record = replace(example, responses=unscored)
+            records.append(replace(record, id=lasting_id(record)))
+    if missing == len(examples):
+        keys = set(map(formats.prompt_key, examples))
+        unrelated = next(file for file, by_prompt in zip(files, answers_by_file) if keys.isdisjoint(by_prompt))
         raise UserError(
             t("there are no {n} answers to any of the prompts", n),
-            where=lacking,
+            where=str(unrelated),
             fix="Give the file with the prompts it answers.",
         )
-    records = []
-    for example in whole:
-        responses = [known[formats.prompt_key(example)] for known in each]
-        for together in zip(*responses, strict=True):
-            record = replace(example, responses=tuple(replace(one, score=None, rank=None) for one in together))
-            records.append(replace(record, id=lasting_id(record)))
-    keys = tuple(formats.prompt_key(record) for record in records)
-    facts = {
-        "models": dict(zip(names, map(without_secrets, words), strict=True)),
-        "hashes": {name: _hash(word) for name, word in zip(names, words, strict=True)},
-        "prompts": asked.sha256,
-        "files": [os.path.relpath(file, folder) for file in files],
-        **({"n": n} if all(map(_is_file, words)) else settings),
-    }
-    said = KnownTexts(texts)
-    invented = (
-        {one.id: [said.invented(question_of(one), given.text) for given in one.responses] for one in records}
-        if texts
-        else {}
-    )
-    missing = len(asked.examples) - len(whole)
-    side_by_side.write(folder, names, records, finished=True, missing=missing, invented=invented, **(notes or {}))
-    return Answers(tuple(names), tuple(files), tuple(records), keys, missing, facts, invented)
+    return records, missing
+
+
+def _find_hallucinations(records: Sequence[Example], texts: Sequence[str]) -> dict[str, Sequence[Sequence[str]]]:
+    """Return each answer's unsupported claims, by record id. Without `texts`, nothing is checked."""
+    if not texts:
+        return {}
+    known = KnownTexts(texts)
+    claims: dict[str, Sequence[Sequence[str]]] = {}
+    for record in records:
+        claims[record.id] = [known.invented(question_of(record), response.text) for response in record.responses]
+    return claims
 
 
 def _hash(model: Any) -> str | None:
-    """sha256 of a model's files, or of a file of answers or with a judge; None for a rule, a function, and a model behind an API."""
-    model = os.fspath(model) if isinstance(model, os.PathLike) else model
+    """Return the SHA-256 of a model, an answers file or a judge file; None for a rule, a function or an API model."""
+    if isinstance(model, os.PathLike):
+        model = os.fspath(model)
     if not isinstance(model, str) or "://" in model or is_rule(model):
         return None
     if Path(model).is_file() and not model.endswith(".gguf"):
@@ -231,15 +266,13 @@ def _hash(model: Any) -> str | None:
 
 
 def _name(judge: Any) -> str:
-    return (
-        str(without_secrets(judge.partition(",")[0]))
-        if isinstance(judge, str)
-        else getattr(judge, "__name__", str(judge))
-    )
+    if isinstance(judge, str):
+        return str(without_secrets(judge.partition(",")[0]))
+    return getattr(judge, "__name__", str(judge))
 
 
 def chooses(judge: Any) -> bool:
-    """Whether the judge is a language model, which is asked to choose. Raises UserError if there is no such judge."""
+    """Return whether the judge is a language model that picks one of two answers. Raises UserError if it is unknown."""
     if isinstance(judge, str) and "://" in judge:
         return "#" in judge
     use = judge_config(judge).use
@@ -247,93 +280,108 @@ def chooses(judge: Any) -> bool:
 
 
 def names_of(words: Sequence[str]) -> list[str]:
-    """A short name for each model: the last parts of its path that tell it from the others."""
-    plain = [
-        word.partition("#")[2].partition(",")[0] if "://" in word else re.sub(r"(/final)?/*$", "", word)
-        for word in words
-    ]
-    plain = [next((word.removesuffix(end) for end in reversed(SUFFIXES) if word.endswith(end)), word) for word in plain]
-    parts = [tuple(word.split("/")) for word in plain]
+    """Return a short name for each model: the shortest end of its path that distinguishes it from the others."""
+    parts = [tuple(_strip_model_path(word).split("/")) for word in words]
     if len(set(parts)) < len(parts):
         raise UserError("a model is given twice", where="models", fix="Give different models.")
     return shortest(parts)
 
 
-def _is_file(word: str) -> bool:
-    return word.endswith(SUFFIXES) and Path(word).is_file()
+def _strip_model_path(path: str) -> str:
+    """Remove an API's address, a trailing `/final` and a data file's extension."""
+    if "://" in path:
+        path = path.partition("#")[2].partition(",")[0]
+    else:
+        path = re.sub(r"(/final)?/*$", "", path)
+    for suffix in reversed(SUFFIXES):
+        if path.endswith(suffix):
+            return path.removesuffix(suffix)
+    return path
+
+
+def _is_file(path: str) -> bool:
+    return path.endswith(SUFFIXES) and Path(path).is_file()
 
 
 def answers_in(file: Path, n: int, on_error: formats.OnError = "auto") -> dict[str, tuple[Response, ...]]:
-    """The first `n` answers to each prompt of the file; prompts with fewer are left out. Rows with an empty answer count."""
-    responses: dict[str, list[Response]] = {}
-    read = formats.read(str(file), on_error="skip", images=True)
-    empty = {row.where for row in read.dropped if row.reason == "empty_response"}
-    if len(read.dropped) > len(empty):
-        read = formats.read(str(file), on_error=on_error, images=True)
-    silent = (
-        (example for example in formats.read_prompts(str(file), on_error="skip").examples if example.where in empty)
-        if empty
-        else ()
-    )
-    for example in [*read.examples, *(replace(example, responses=(Response(""),)) for example in silent)]:
-        responses.setdefault(formats.prompt_key(example), []).extend(example.responses)
-    return {key: tuple(given[:n]) for key, given in responses.items() if len(given) >= n}
+    """Read the first `n` answers to each prompt, by prompt key. Prompts with fewer are dropped; empty answers count."""
+    data = formats.read(str(file), on_error="skip", images=True)
+    empty_rows = {row.where for row in data.dropped if row.reason == "empty_response"}
+    if len(data.dropped) > len(empty_rows):
+        data = formats.read(str(file), on_error=on_error, images=True)
+    examples = list(data.examples)
+    if empty_rows:
+        for example in formats.read_prompts(str(file), on_error="skip").examples:
+            if example.where in empty_rows:
+                examples.append(replace(example, responses=(Response(""),)))
+    by_prompt: dict[str, list[Response]] = {}
+    for example in examples:
+        by_prompt.setdefault(formats.prompt_key(example), []).extend(example.responses)
+    return {key: tuple(responses[:n]) for key, responses in by_prompt.items() if len(responses) >= n}
 
 
 def sampled(
     model: str, name: str, prompts: Sequence[Example], folder: Path, settings: dict[str, Any], precision: Precision
 ) -> Path:
-    """The file with the model's answers. Its name depends on everything that the answers depend on, so that it can be used again."""
-    facts = {
+    """Sample the model's answers and return their file. Its name hashes all inputs, so an existing file is reused."""
+    inputs = {
         "model": load.identity(model),
         "precision": precision,
         "prompts": digest(list(map(record_id, prompts))),
         **settings,
     }
-    file = folder / f"{name.replace('/', '-')}-{digest(facts)[:8]}.jsonl"
+    file = folder / f"{name.replace('/', '-')}-{digest(inputs)[:8]}.jsonl"
     if file.exists():
         progress_console().print(t("{name}: its answers are in {file}", name, file), soft_wrap=True, markup=False)
-    else:
-        folder.mkdir(parents=True, exist_ok=True)
-        system: SystemTurns = (
-            "join" if any(has_facts(one.prompt) for one in prompts) else "keep"
-        )  # every model can read facts
-        sample(model, Records(tuple(prompts)), output=file, precision=precision, system=system, **settings)
+        return file
+    folder.mkdir(parents=True, exist_ok=True)
+    # Retrieved passages are in the system turn, and models whose template has none must see them too.
+    system: SystemTurns = "join" if any(has_facts(example.prompt) for example in prompts) else "keep"
+    sample(model, Records(tuple(prompts)), output=file, precision=precision, system=system, **settings)
     return file
 
 
-def _scores(found: Answers, judge: Any, folder: Path, precision: Precision, max_length: int) -> Verdicts:
-    """The verdicts of a judge that scores every answer."""
-    opened = load_reward(
-        judge, precision=precision, max_length=max_length, tokens_per_microbatch=max(4096, max_length)
-    ).opened
-    facts, console = header(found.records, opened), progress_console()
-    with _journal(folder, facts) as journal:
-        scoring = lambda **progress: score_all(found.records, opened.judge, journal, **progress)
-        scored = work_through(scoring, console, "records", len(found.records))
-    value = lambda score: np.nan if score is None else float(score)
-    return from_scores([np.array([value(response.score) for response in record.responses]) for record in scored])
+def _scores(collected: Answers, judge: Any, folder: Path, precision: Precision, max_length: int) -> Verdicts:
+    """Return the verdicts of a judge that scores every answer."""
+    reward = load_reward(judge, precision=precision, max_length=max_length, tokens_per_microbatch=max(4096, max_length))
+    records = collected.records
+    with _journal(folder, header(records, reward.opened)) as journal:
+        score_records = partial(score_all, records, reward.opened.judge, journal)
+        scored = work_through(score_records, progress_console(), "records", len(records))
+    scores = []
+    for record in scored:
+        scores.append(np.array([_score_or_nan(response.score) for response in record.responses]))
+    return from_scores(scores)
 
 
-def _choices(found: Answers, judge: str, template: str | None, folder: Path, precision: Precision) -> Verdicts:
-    """The verdicts of a language model that chooses between two answers, asked in both orders."""
-    facts = {
+def _score_or_nan(score: Any) -> float:
+    return np.nan if score is None else float(score)
+
+
+def _choices(collected: Answers, judge: str, template: str | None, folder: Path, precision: Precision) -> Verdicts:
+    """Return the verdicts of a language model that chooses between two answers, asked in both orders."""
+    records = collected.records
+    inputs = {
         "choices": 1,
-        "records": digest(list(map(record_id, found.records))),
+        "records": digest(list(map(record_id, records))),
         "judge": load.identity(judge),
         "question": template,
     }
-    models, console = len(found.names), progress_console()
+    model_count = len(collected.names)
+    console = progress_console()
+
+    def format_question(record: Example, i: int, j: int, a: Any, b: Any) -> Any:
+        return question(record, a, b, template)
+
     with (
-        _journal(folder, facts) as journal,
+        _journal(folder, inputs) as journal,
         open_chat(judge, Sampling(512, 0.0), precision=precision, console=console, where="--judge") as chat,
     ):
-        ask = lambda record, i, j, a, b: question(record, a, b, template)
-        asking = lambda **progress: in_both_orders(found.records, chat, ask, journal, **progress)
-        asked = work_through(asking, console, "questions", len(found.records) * models * (models - 1))
-    return from_choices(asked, models)
+        ask_all = partial(in_both_orders, records, chat, format_question, journal)
+        choices = work_through(ask_all, console, "questions", len(records) * model_count * (model_count - 1))
+    return from_choices(choices, model_count)
 
 
-def _journal(folder: Path, facts: dict[str, Any]) -> Journal:
-    """The file with this judge's verdicts on these answers."""
-    return Journal(folder / "verdicts" / f"{digest(facts)[:8]}.jsonl", facts)
+def _journal(folder: Path, inputs: dict[str, Any]) -> Journal:
+    """Open the journal with this judge's verdicts on these answers."""
+    return Journal(folder / "verdicts" / f"{digest(inputs)[:8]}.jsonl", inputs)

@@ -1,4 +1,4 @@
-"""Errors as a notebook or a script wants them."""
+"""Translate internal exceptions into those that the Python API raises."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from preftune.runs.signals import Stopped
 
 @contextmanager
 def explained() -> Iterator[None]:
-    """Raise UserError instead of other errors that the user can fix (full disks, missing memory), and KeyboardInterrupt after a signal."""
+    """Re-raise errors that the user can fix (disk full, out of memory) as UserError, signals as KeyboardInterrupt."""
     try:
         yield
     except Stopped as stopped:
         raise KeyboardInterrupt(str(stopped)) from None
     except Exception as error:
-        known = user_error(error)
-        if known is None:
+        translated = user_error(error)
+        if translated is None:
             raise
-        raise known from error
+        raise translated from error

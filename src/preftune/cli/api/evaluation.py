@@ -1,4 +1,4 @@
-"""The figures of an evaluation, as a notebook shows them."""
+"""The results of `preftune.evaluate`: metrics by key, displayed as a table in notebooks."""
 
 from __future__ import annotations
 
@@ -12,31 +12,37 @@ from preftune.statistics import Estimate
 
 
 class _Shown:
+    """Mixin for evaluation reports: look up metrics by key, and display them as text or HTML."""
+
     figures: list[Figure]
 
     def __getitem__(self, key: str) -> Estimate:
-        found = {figure.key: figure.estimate for figure in self.figures}
-        if key not in found:
-            raise KeyError(f"{key}; there are {', '.join(found)}")
-        return found[key]
+        estimates = {figure.key: figure.estimate for figure in self.figures}
+        if key not in estimates:
+            raise KeyError(f"{key}; there are {', '.join(estimates)}")
+        return estimates[key]
 
     def __repr__(self) -> str:
-        figures = (f"{figure.name}: {words.quantity(figure.estimate.value, figure.unit)}" for figure in self.figures)
-        return "\n".join([*getattr(self, "about_training", ()), *figures])
+        metrics = (f"{figure.name}: {words.quantity(figure.estimate.value, figure.unit)}" for figure in self.figures)
+        return "\n".join([*getattr(self, "about_training", ()), *metrics])
 
     def _repr_html_(self) -> str:
-        cells = (
-            (f.name, words.quantity(f.estimate.value, f.unit), words.interval(f.estimate.low, f.estimate.high, f.unit))
-            for f in self.figures
-        )
-        rows = "".join(f"<tr>{''.join(f'<td>{html.escape(cell)}</td>' for cell in row)}</tr>" for row in cells)
-        about = "".join(f"<p>{html.escape(line)}</p>" for line in getattr(self, "about_training", ()))
-        return f"{about}<table><tr><th>figure</th><th>value</th><th>{100 * self.figures[0].estimate.level:g}% interval</th></tr>{rows}</table>"
+        notes = "".join(f"<p>{html.escape(line)}</p>" for line in getattr(self, "about_training", ()))
+        rows = "".join(map(_format_html_row, self.figures))
+        percent = 100 * self.figures[0].estimate.level
+        return f"{notes}<table><tr><th>figure</th><th>value</th><th>{percent:g}% interval</th></tr>{rows}</table>"
+
+
+def _format_html_row(metric: Figure) -> str:
+    value = words.quantity(metric.estimate.value, metric.unit)
+    bounds = words.interval(metric.estimate.low, metric.estimate.high, metric.unit)
+    cells = "".join(f"<td>{html.escape(cell)}</td>" for cell in (metric.name, value, bounds))
+    return f"<tr>{cells}</tr>"
 
 
 class Evaluation(_Shown, held_out.EvaluationReport):
-    """The figures of an evaluation. `evaluation["accuracy"]` has a `value` and its interval, `low` to `high`."""
+    """The metrics of an evaluation. `evaluation["accuracy"]` has a `value` and an interval from `low` to `high`."""
 
 
 class PublicEvaluation(_Shown, PublicReport):
-    """The same for public benchmarks: `evaluate(..., suite="public")`."""
+    """The metrics of public benchmarks, from `evaluate(..., suite="public")`."""

@@ -1,4 +1,4 @@
-"""Models that stay loaded, to try them out: a policy that answers, and a judge that scores."""
+"""`Policy` and `Reward`: models that stay loaded, for interactive generation and scoring."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Policy:
         self.responder = responder
 
     def join_system(self) -> Policy:
-        """Put the text of a system turn into the first user turn, if the model's chat template takes no system turn. Returns the policy."""
+        """Merge the system turn into the first user turn if the chat template has no system role. Returns `self`."""
         self.responder.tokenizer.join_system()
         self.responder.system = "join"
         return self
@@ -48,11 +48,10 @@ class Policy:
         max_new_tokens: int = 256,
         seed: int = 0,
     ) -> str:
-        """The model's answer. At temperature 0 it takes the most likely token each time (greedy decoding)."""
+        """Generate a response to the prompt. Temperature 0 is greedy decoding."""
         sampler, tokenizer = self.responder.open()
-        (sample,) = sampler.generate(
-            [tokenizer.encode_prompt(_prompt(prompt))], 1, Sampling(max_new_tokens, temperature, top_p), seed
-        )
+        prompt_ids = tokenizer.encode_prompt(_prompt(prompt))
+        (sample,) = sampler.generate([prompt_ids], 1, Sampling(max_new_tokens, temperature, top_p), seed)
         return tokenizer.decode(sample.ids)[: sample.text_end].strip()
 
     @overload
@@ -60,7 +59,7 @@ class Policy:
     @overload
     def logprob(self, prompt: Conversation, response: list[str]) -> list[float]: ...
     def logprob(self, prompt: Conversation, response: str | list[str]) -> float | list[float]:
-        """The log-probability of a response to the prompt (the sum over its tokens), or of each of several."""
+        """Return the log-probability of a response, summed over its tokens. A list of responses gives a list."""
         tokenized_record = self.responder.tokenizer.encode(_record(prompt, response), None)
         if isinstance(tokenized_record, str):
             raise UserError(
@@ -74,10 +73,11 @@ class Policy:
 
 
 class Reward:
-    """A judge that stays loaded. `preftune.score` takes it instead of a judge's name."""
+    """A reward model or another judge that stays loaded. `preftune.score` takes it instead of a judge's name."""
 
     def __init__(self, config: JudgeConfig, opened: Opened) -> None:
-        self.config, self.opened = config, opened
+        self.config = config
+        self.opened = opened
 
     @overload
     def score(self, prompt: Conversation, response: str, **columns: Any) -> float | None: ...
@@ -86,7 +86,10 @@ class Reward:
     def score(
         self, prompt: Conversation, response: str | list[str], **columns: Any
     ) -> float | list[float | None] | None:
-        """The score of a response, or of each of several; None if it cannot be scored. `columns` are what a rule reads beside the texts."""
+        """Return the score of a response, or None if it cannot be scored. A list of responses gives a list.
+
+        `columns` are additional inputs of a rule, such as `reference_answer`.
+        """
         record = _record(prompt, response, **columns)
         (scores,) = ask(self.opened.judge, [record])
         return _like(response, [None if score != score else score for score in scores.tolist()])
@@ -96,7 +99,7 @@ class Reward:
 
 
 def load_policy(model: Model, *, precision: str = "auto", cache_gb: float = 2.0) -> Policy:
-    """Load a language model: a run, a folder, a Hub id, a .gguf file, or "smollm2". `cache_gb` is the size of the KV cache."""
+    """Load a language model: a run, a folder, a Hub id, a .gguf file, or "smollm2". `cache_gb` sizes the KV cache."""
     device = find_device()
     with explained():
         responder = Responder(
@@ -106,7 +109,7 @@ def load_policy(model: Model, *, precision: str = "auto", cache_gb: float = 2.0)
             cache_gb=cache_gb,
             console=progress_console(),
         )
-        _ = responder.policy
+        _ = responder.policy  # load the weights now, so that errors are raised here
     return Policy(responder)
 
 
@@ -139,6 +142,6 @@ def _prompt(prompt: Conversation) -> Prompt:
         raise UserError(str(error), where="prompt", fix='Write {"role": "user", "content": "..."}.') from None
 
 
-def _like(given: str | list[str], values: list[Any]) -> Any:
-    """One value for one text, a list for a list."""
-    return values[0] if isinstance(given, str) else values
+def _like(response: str | list[str], values: list[Any]) -> Any:
+    """Return a single value for a single response, and the list for a list."""
+    return values[0] if isinstance(response, str) else values

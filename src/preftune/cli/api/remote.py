@@ -1,4 +1,4 @@
-"""Answers of a model behind an OpenAI-compatible API, as records. Those that came before a stop are not asked for again."""
+"""Sample from a model behind an OpenAI-compatible API. After an interruption, only missing answers are requested."""
 
 from __future__ import annotations
 
@@ -32,53 +32,63 @@ def ask(
     seed: int,
     precision: str,
 ) -> list[Example]:
-    """Write `n` answers of `https://HOST/v1#MODEL` to each prompt to the file, and return the records."""
-    console, name = progress_console(), model.partition("#")[2].partition(",")[0]
-    facts = {
+    """Request `n` answers to each prompt from `https://HOST/v1#MODEL`, write the records to `file` and return them."""
+    console = progress_console()
+    name = model.partition("#")[2].partition(",")[0]
+    header = {
         "model": without_secrets(model.partition(",")[0]),
         "precision": precision,
         "prompts": digest(list(map(record_id, prompts))),
+        "n": n,
+        "temperature": temperature,
+        "max_new_tokens": max_new_tokens,
+        "seed": seed,
     }
-    facts |= {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
+
+    def make_error(last: Reply, count: int) -> UserError:
+        return UserError(
+            t("the first {n} questions got no answer; the last one was {why}", count, last.why), where=name
+        )
+
+    sampling = Sampling(max_new_tokens, temperature)
     with (
-        partial(file, facts) as journal,
-        open_chat(
-            model, Sampling(max_new_tokens, temperature), precision="auto", console=console, where="MODEL"
-        ) as chat,
+        partial(file, header) as journal,
+        open_chat(model, sampling, precision="auto", console=console, where="MODEL") as chat,
     ):
         replies = {
             (line["prompt"], line["number"]): Reply(line["text"], line.get("why", "")) for line in journal.samples()
         }
         replies = {key: reply for key, reply in replies.items() if reply.why != FAILED}
-        missing = [(example, k) for example in prompts for k in range(n) if (example.id, k) not in replies]
-        error = lambda last, count: UserError(
-            t("the first {n} questions got no answer; the last one was {why}", count, last.why), where=name
-        )
-        trial = Trial[Reply](lambda reply: bool(reply.text), error)
+        missing: list[tuple[Example, int]] = []
+        for example in prompts:
+            missing += [(example, number) for number in range(n) if (example.id, number) not in replies]
+        trial = Trial[Reply](lambda reply: bool(reply.text), make_error)
         trial.passed = any(reply.text for reply in replies.values())
 
-        def asking(on_done: Callable[[int], None], should_stop: Callable[[], bool]) -> bool | None:
+        def request_missing(on_done: Callable[[int], None], should_stop: Callable[[], bool]) -> bool | None:
             on_done(len(replies))
-            for at, reply in trial(
-                chat.replies([as_turns(example.prompt) for example, _ in missing], seed, should_stop)
-            ):
-                example, k = missing[at]
-                journal.add({"prompt": example.id, "number": k, "text": reply.text, "why": reply.why})
-                replies[example.id, k] = reply
+            conversations = [as_turns(example.prompt) for example, _ in missing]
+            for index, reply in trial(chat.replies(conversations, seed, should_stop)):
+                example, number = missing[index]
+                journal.add({"prompt": example.id, "number": number, "text": reply.text, "why": reply.why})
+                replies[example.id, number] = reply
                 on_done(len(replies))
-            return len(replies) == n * len(prompts) or None
+            return len(replies) == n * len(prompts) or None  # None means "interrupted"
 
-        work_through(asking, console, t("answers of {name}", name), n * len(prompts))
-        own = lambda example: [replies[example.id, k] for k in range(n)]
-        meta = lambda reply: {"model": name, "finish": "length" if reply.is_cut else "stop"}
-        respond = lambda example: tuple(
-            Response(one.text, finished=not one.is_cut, meta=meta(one)) for one in own(example)
-        )
-        answered = [example for example in prompts if all(reply.from_model for reply in own(example))]
+        work_through(request_missing, console, t("answers of {name}", name), n * len(prompts))
         if reasons := reasons_of(reply.why for reply in replies.values()):
             console.print(
                 t("{name}: answers that are not whole: {reasons}", name, reasons), soft_wrap=True, markup=False
             )
-        records = [replace(example, responses=respond(example)) for example in answered]
+        records = []
+        for example in prompts:
+            group = [replies[example.id, number] for number in range(n)]
+            if all(reply.from_model for reply in group):
+                records.append(replace(example, responses=tuple(_to_response(reply, name) for reply in group)))
         formats.write(records, file)
     return records
+
+
+def _to_response(reply: Reply, model_name: str) -> Response:
+    finish_reason = "length" if reply.is_cut else "stop"
+    return Response(reply.text, finished=not reply.is_cut, meta={"model": model_name, "finish": finish_reason})

@@ -1,97 +1,122 @@
-"""`preftune.sweep`: a run for each combination of settings, and which of them is best, over several seeds."""
+"""`preftune.sweep`: a hyperparameter grid search, with results averaged over seeds."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from preftune.cli.api.errors import explained
 from preftune.cli.api.training import Run, train
 from preftune.errors import UserError
-from preftune.evaluation.reports.compare import (
-    COMPARISON_FILE,
-    SEED,
-    chart_of,
-    rank_settings,
-    read_runs,
-    write_comparison,
-)
-from preftune.evaluation.verdict import RunRanking
 from preftune.runs.manifest import flat
+
+if TYPE_CHECKING:
+    from preftune.evaluation.verdict import RunRanking
 
 
 @dataclass(frozen=True)
 class Sweep:
-    """Runs that differ in some settings. In a notebook it shows itself as a chart."""
+    """The runs of a sweep and their ranking. A notebook displays it as a chart."""
 
     runs: Sequence[Run]
     page: Path
-    """The page that compares them."""
+    """The HTML page that compares the runs."""
     ranking: RunRanking | None
-    """The settings by their held-out results, the best first; None where these cannot be compared."""
+    """The configurations ordered by their held-out results, best first; None if these are not comparable."""
     values: Mapping[str, Mapping[str, Any]]
-    """What varies, with its value, for each result of the ranking."""
+    """The values of the varied settings, for each result of the ranking."""
 
     def rows(self) -> list[dict[str, Any]]:
-        """One dict for each setting, for `pandas.DataFrame`: the result with its interval, and its difference from the best one."""
+        """Return one dict per configuration, for `pandas.DataFrame`: its result, interval and gap to the best one."""
         if self.ranking is None:
             return []
-        gaps = [self.ranking.gap(one) for one in self.ranking.results]
-        return [
-            {
-                "settings": one.name,
-                **self.values[one.name],
-                self.ranking.metric: one.value,
-                "low": one.low,
-                "high": one.high,
+        rows = []
+        for position, result in enumerate(self.ranking.results):
+            row = {
+                "settings": result.name,
+                **self.values[result.name],
+                self.ranking.metric: result.value,
+                "low": result.low,
+                "high": result.high,
             }
-            | ({"above_best": gap.value, "above_best_low": gap.low, "above_best_high": gap.high} if gap and n else {})
-            for n, (one, gap) in enumerate(zip(self.ranking.results, gaps, strict=True))
-        ]
+            gap = self.ranking.gap(result)
+            if gap and position > 0:
+                row |= {"above_best": gap.value, "above_best_low": gap.low, "above_best_high": gap.high}
+            rows.append(row)
+        return rows
 
     def __repr__(self) -> str:
         return self.ranking.sentence() if self.ranking else f"<{len(self.runs)} runs that cannot be compared>"
 
     def _repr_html_(self) -> str:
+        from preftune.evaluation.reports.compare import chart_of, read_runs
+
         return f"<p>{self!r}</p>{chart_of(read_runs([run.folder for run in self.runs]))}"
 
 
 def sweep(method: str, /, *, vary: Mapping[str, Sequence[Any]], output: str | Path, **settings: Any) -> Sweep:
-    """Train once for each combination of the values in `vary`, such as `{"seed": [1, 2, 3], "method.beta": [0.1, 0.5]}`.
+    """Train once for each combination of the values in `vary`: `{"seed": [1, 2, 3], "method.beta": [0.1, 0.5]}`.
 
-    Runs that differ in their seeds alone become one result, with the interval over the seeds. `settings` are those of `preftune.train`,
-    with held-out records. The same call goes on after a stop.
+    Runs that differ only in their seed are combined into one result, with a confidence interval over the seeds.
+    `settings` are those of `preftune.train`, and must include held-out data. The same call resumes after an
+    interruption.
     """
+    from preftune.evaluation.reports.compare import COMPARISON_FILE, SEED, rank_settings, read_runs, write_comparison
+
     if not vary or not all(vary.values()):
         raise UserError(
             "no setting has values to try", where="vary", fix='Give some: vary={"method.beta": [0.1, 0.5]}.'
         )
-    from preftune.cli.sweep import folder_name, must_hold_out
-
     must_hold_out(settings.get("eval_data"), settings.get("eval_fraction"))
     runs = []
     for values in product(*vary.values()):
-        chosen = dict(zip(vary, values, strict=True))
-        named = folder_name({name: str(value) for name, value in chosen.items()})
-        runs.append(train(method, output=Path(output) / named, **_with(settings, chosen)))
+        overrides = dict(zip(vary, values, strict=True))
+        folder = Path(output) / folder_name({name: str(value) for name, value in overrides.items()})
+        runs.append(train(method, output=folder, **_with(settings, overrides)))
     folders = [run.folder for run in runs]
     with explained():
         page = write_comparison(folders, Path(output) / COMPARISON_FILE)
-        ranked, of = rank_settings(read_runs(folders))
-        varied = [name for name in vary if not (ranked and ranked.seeds and name == SEED)]
-        settings_of = {name: dict(flat(run.manifest.config)) for name, run in of.items()}
-        return Sweep(
-            runs, page, ranked, {name: {key: known.get(key) for key in varied} for name, known in settings_of.items()}
+        ranking, run_by_result = rank_settings(read_runs(folders))
+        varied = list(vary)
+        if ranking and ranking.seeds and SEED in varied:
+            varied.remove(SEED)
+        values_by_result = {}
+        for name, run in run_by_result.items():
+            config = dict(flat(run.manifest.config))
+            values_by_result[name] = {key: config.get(key) for key in varied}
+        return Sweep(runs, page, ranking, values_by_result)
+
+
+def must_hold_out(data: Any, fraction: float | None) -> None:
+    """Raise UserError if the runs of a sweep would have no held-out records."""
+    if not data and not fraction:
+        raise UserError(
+            "a sweep compares its runs on held-out records, and there are none",
+            fix="Add eval_fraction=0.1 or eval_data=FILE.",
         )
 
 
-def _with(settings: Mapping[str, Any], chosen: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings with these beside them; `method.beta` stands inside of `method`."""
-    made = dict(settings)
-    for name, value in chosen.items():
-        section, _, inner = name.partition(".")
-        made[section] = _with(made.get(section) or {}, {inner: value}) if inner else value
-    return made
+def folder_name(settings: Mapping[str, str]) -> str:
+    """Return the name of a trial's folder. It depends only on that trial, so a sweep can be extended later."""
+    name = "_".join(f"{key}-{value}" for key, value in settings.items())
+    sanitized = re.sub(r"[^\w.+-]+", "-", name).strip("-")
+    if sanitized == name and len(name) <= 100:
+        return name
+    return f"{sanitized[:80]}-{sha256(name.encode()).hexdigest()[:6]}"
+
+
+def _with(settings: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `settings` with the overrides applied. A dotted key such as `method.beta` goes into its section."""
+    merged = dict(settings)
+    for name, value in overrides.items():
+        section, _, key = name.partition(".")
+        if key:
+            merged[section] = _with(merged.get(section) or {}, {key: value})
+        else:
+            merged[name] = value
+    return merged

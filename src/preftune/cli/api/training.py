@@ -1,4 +1,4 @@
-"""Training runs: start one, and look at one."""
+"""`preftune.train` and `preftune.Run`: start or resume a training run, and inspect its results."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from preftune.cli.api.errors import explained
+from preftune.cli.api.in_memory import cache_loaded_models, load_transformers_model
 from preftune.config.explain import MissingSetting
 from preftune.errors import UserError
 from preftune.runs.console import progress_console
@@ -17,13 +18,16 @@ from preftune.runs.manifest import RunManifest, read_manifest
 from preftune.runs.metrics import METRICS_FILE, read_metrics
 
 if TYPE_CHECKING:
+    from torch import nn
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
     from preftune.cli.api.data import Data
-    from preftune.cli.api.models import Policy, Reward
+    from preftune.cli.api.models import Policy
     from preftune.config.run import RunConfig
 
 
 def write_report(folder: Path) -> Path | None:
-    """Write the run's `report.html`; None in all processes but the first."""
+    """Write the run's `report.html` and return its path. Other ranks than 0 return None."""
     if os.environ.get("RANK", "0") != "0":
         return None
     from preftune.evaluation.reports.page import write
@@ -32,7 +36,7 @@ def write_report(folder: Path) -> Path | None:
 
 
 def compare_ability(config: RunConfig) -> None:
-    """Test the model before and after a finished training, if its config says so."""
+    """Run the forgetting and safety tests on the model before and after training, if the config enables them."""
     if (config.ability_test or config.safety_test) and os.environ.get("RANK", "0") == "0":
         from preftune.evaluation.ability_questions import measure
 
@@ -40,7 +44,7 @@ def compare_ability(config: RunConfig) -> None:
 
 
 def require_safety_test(config: RunConfig) -> None:
-    """Raise UserError before the training for a `safety_test` that cannot be made after it."""
+    """Raise UserError before training if the `safety_test` could not be run afterwards."""
     if config.safety_test and os.environ.get("RANK", "0") == "0":
         from preftune.evaluation.safety import Safety
 
@@ -51,38 +55,45 @@ def train(
     method: str | None = None,
     /,
     *,
-    model: str | Path | Run | None = None,
+    model: str | Path | Run | nn.Module | None = None,
     data: Data | Mapping[str, Any] | None = None,
     output: str | Path | None = None,
     reward: Any = None,
     config: str | Path | None = None,
+    tokenizer: PreTrainedTokenizerBase | None = None,
     **settings: Any,
 ) -> Run:
-    """Train a model and return its run, as `preftune train` does. The same call continues a run that was stopped.
+    """Train a model and return its run, as `preftune train` does. The same call resumes an interrupted run.
 
-    `method`: "dpo", "sft", "grpo", ...: `preftune methods` lists them.
-    `model`: a folder, a Hub id, a .gguf file, "smollm2", or another run, which continues with its final model.
-    `data`: a file, a folder or a Hub id; or rows: a list of dicts, a pandas frame, a `datasets.Dataset`, `Records`. Rows are written to
-    `data.jsonl` in the output folder. `{"path": rows, "columns": {"prompt": "question"}}` names their columns.
-    `output`: the folder of the run.
-    `reward`: for methods that sample, what scores the responses (`judge` in a config): a function as for TRL,
-    `f(prompts, completions, **columns)`; a list of them, whose rewards are added up; a reward model; or `{"parts": ..., "weights": ...}`.
-    `config`: a config file; the other arguments override it.
-    `settings`: every other key of the config: `lr=1e-6`, `method={"beta": 0.05}`. `preftune config dpo` prints them. `callbacks` takes
-    objects too, and `loss` a function.
+    method: "dpo", "sft", "grpo", ...; `preftune methods` lists them.
+    model: A folder, a Hub id, a .gguf file, "smollm2", a run (its final model), or a loaded `transformers` or `peft`
+      model. A loaded model is copied to the cache, with its adapter merged, and is not changed in place;
+      `Run.to_transformers` returns the trained one.
+    data: A file, a folder or a Hub id; or rows: a list of dicts, a pandas frame, a `datasets.Dataset` or `Records`.
+      Rows are written to `data.jsonl` in the output folder. `{"path": rows, "columns": {"prompt": "question"}}` maps
+      their columns.
+    output: The folder of the run.
+    reward: For online methods, what scores the responses (`judge` in a config): a TRL-style reward function
+      `f(prompts, completions, **columns)`; a list of them, whose rewards are summed; a reward model; or
+      `{"parts": ..., "weights": ...}`.
+    config: A config file. The other arguments override it.
+    tokenizer: The tokenizer of a loaded model.
+    settings: Any other key of the config, such as `lr=1e-6` or `method={"beta": 0.05}`; `preftune config dpo` prints
+      them. `callbacks` also takes objects, and `loss` a function.
 
-    Raises UserError for a mistake, with the same line that the command prints, and KeyboardInterrupt after it has saved a stopped run.
+    Raises UserError for invalid input, with the message that the command prints. If interrupted, saves a checkpoint
+    and raises KeyboardInterrupt.
     """
     from preftune.cli.api.settings import resolve, with_reward
 
     if reward is not None:
         settings["judge"] = with_reward(reward, settings.get("judge"))
-    named = {"model": model, "data": data, "output": output}
     with explained():
+        (model_path,) = cache_loaded_models(model, tokenizer=tokenizer)
+        arguments = {"model": model_path, "data": data, "output": output}
+        arguments = {key: value for key, value in arguments.items() if value is not None}
         try:
-            name, resolved = resolve(
-                method, config, {**{key: value for key, value in named.items() if value is not None}, **settings}
-            )
+            name, resolved = resolve(method, config, {**arguments, **settings})
         except MissingSetting as missing:
             if missing.name != "judge":
                 raise
@@ -99,7 +110,7 @@ def train(
 
 
 class Run:
-    """A training run. Functions that take a model take a run too, and use its final model."""
+    """A training run. Any function that takes a model also takes a run, and uses its final model."""
 
     def __init__(self, folder: str | Path) -> None:
         """Open the run in this folder. Raises UserError if there is none."""
@@ -121,7 +132,7 @@ class Run:
 
     @property
     def status(self) -> str:
-        """running, finished, interrupted, stopped or failed."""
+        """State of the run: running, finished, interrupted, stopped or failed."""
         return self._manifest().status
 
     @property
@@ -140,15 +151,29 @@ class Run:
         path = self.folder / METRICS_FILE
         return read_metrics(path) if path.exists() else []
 
-    def model(self) -> Policy | Reward:
-        """The final model, loaded: a reward model if the method trains one, else a policy."""
+    # With `| Any`, type checkers accept the common case without a cast, and a `Reward` as the result.
+    def model(self) -> Policy | Any:
+        """Load the final model: a `Reward` if the method trains a reward model, otherwise a `Policy`.
+
+        Type checkers assume a `Policy`. For a typed reward model, call `preftune.load_reward(run)`.
+        """
         from preftune.cli.api.models import load_policy, load_reward
         from preftune.models.load import is_reward_model, locate
 
-        return (load_reward if is_reward_model(locate(str(self.final))) else load_policy)(self)
+        if is_reward_model(locate(str(self.final))):
+            return load_reward(self)
+        return load_policy(self)
+
+    def to_transformers(self) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
+        """Load the final model and its tokenizer as plain `transformers` objects, on the CPU.
+
+        A reward model is a sequence classifier. A LoRA adapter is merged into its base model.
+        """
+        with explained():
+            return load_transformers_model(self.final)
 
     def report(self) -> Path:
-        """Write `report.html` again and return its path."""
+        """Regenerate `report.html` and return its path."""
         from preftune.evaluation.reports.page import write
 
         return write(self.folder)
@@ -160,10 +185,11 @@ class Run:
         return f"<{self.method} run in {self.folder}, {self.status}>"
 
     def _repr_html_(self) -> str:
-        """The summary and the two most important charts of the report."""
+        """Return the summary and the two main charts of the report."""
         from preftune.evaluation.reports.curves import figures
         from preftune.evaluation.reports.page import run_sentence
 
         rows: list[Mapping[str, Any]] = [*self.metrics]
         charts = "".join(f"<td>{figure.svg}</td>" for figure in figures(rows, self.folder.name) if figure.main)
-        return f"<p>{html.escape(run_sentence(self._manifest(), rows))} <code>{html.escape(str(self.folder))}</code></p>{charts}"
+        summary = html.escape(run_sentence(self._manifest(), rows))
+        return f"<p>{summary} <code>{html.escape(str(self.folder))}</code></p>{charts}"

@@ -1,0 +1,63 @@
+"""`preftune.score`: score responses with a reward model, a rule or another judge."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+from typing import Any
+
+from preftune.cli.api.data import Data, Records, dataset
+from preftune.config.choices import Precision
+from preftune.data import formats
+from preftune.language import t
+
+
+def score(
+    data: Data,
+    judge: Any,
+    *,
+    attribute: str | None = None,
+    output: str | Path | None = None,
+    precision: Precision = "auto",
+    max_length: int = 2048,
+    tokens_per_microbatch: int = 4096,
+    format: str = "auto",
+    columns: formats.Columns | None = None,
+    on_error: formats.OnError = "auto",
+    limit: int | None = None,
+) -> Records:
+    """Add a judge's score to every response, as `preftune score` does.
+
+    `judge` can also be a function, a list of judges, or a `Reward`. With `output`, a .jsonl file, scores are saved as
+    they are computed, and the same call resumes after an interruption.
+
+    judge: A reward model, a rule (final_answer, length, ... or module:function, file.py:function), or a .yaml file
+      with a judge.
+    attribute: Add the score under this name instead of replacing the existing ones.
+    """
+    from preftune.cli.api.errors import explained
+    from preftune.cli.api.models import Reward, load_reward
+    from preftune.judges.judge import header, without_score
+    from preftune.judges.judge import score as score_all
+    from preftune.runs.console import progress_console
+    from preftune.runs.distributed import require_one_process
+    from preftune.sampling.journal import partial, results_in, work_through
+
+    require_one_process("preftune score")
+    console = progress_console()
+    with explained(), results_in(output) as path:
+        examples = dataset(data, format=format, columns=columns, on_error=on_error, limit=limit, images=True).examples
+        if not isinstance(judge, Reward):
+            judge = load_reward(
+                judge, precision=precision, max_length=max_length, tokens_per_microbatch=tokens_per_microbatch
+            )
+        with partial(path, header(examples, judge.opened)) as journal:
+            score_examples = functools.partial(score_all, examples, judge.opened.judge, journal, attribute)
+            scored = work_through(score_examples, console, "records", len(examples))
+            formats.write(scored, path)
+    total = sum(len(example.responses) for example in scored)
+    failed = without_score(scored, attribute)
+    failures = t(", {n} could not be scored", failed) if failed else ""
+    reasons = t("; replies without a score: {unscored}", judge.opened.unscored) if judge.opened.unscored else ""
+    console.print(t("{total} responses scored{rest}{why}", total - failed, failures, reasons), soft_wrap=True)
+    return Records(tuple(scored))
