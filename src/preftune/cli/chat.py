@@ -1,4 +1,4 @@
-"""`preftune chat`."""
+"""The command `preftune chat`. Its implementation is in `conversation`, which imports PyTorch."""
 
 from __future__ import annotations
 
@@ -29,9 +29,7 @@ def chat(
     top_p: options.TopP = 1.0,
     max_new_tokens: options.MaxNewTokens = 256,
     seed: options.Seed = 0,
-    system: Annotated[
-        str, typer.Option(help="What the model is told before the conversation.", show_default=False)
-    ] = "",
+    system: Annotated[str, typer.Option(help="The system prompt.", show_default=False)] = "",
     facts: options.Facts = None,
     image: Annotated[
         list[str] | None,
@@ -45,4 +43,5 @@ def chat(
     from preftune.cli.conversation import chat as run
     from preftune.sampling.sampling import Sampling
 
-    raise typer.Exit(run(model, Sampling(max_new_tokens, temperature, top_p), seed, system, image or (), facts) or 0)
+    sampling = Sampling(max_new_tokens, temperature, top_p)
+    raise typer.Exit(run(model, sampling, seed, system, image or (), facts) or 0)

@@ -1,4 +1,4 @@
-"""Commands that take their options and arguments as settings too: `key=value` and `--key value`, as `preftune train` does."""
+"""Typer extensions: lazily imported commands, translated help, and `key=value` as well as `--key value` options."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _FILES = (".json", ".jsonl", ".gz")
 
 
 class Commands(typer.Typer):
-    """A typer app whose commands take settings, and whose help speaks the language of the terminal.
+    """A typer app whose commands accept `key=value` settings and whose help is in the terminal's language.
 
-    Commands are added with `command`, or named in a table of their `places`: {"train": "module:function"}.
+    Add commands with `command`, or list them in `places` to import them lazily: {"train": "module:function"}.
     """
 
     def __init__(self, places: Mapping[str, str] | None = None, **options: Any) -> None:
@@ -33,8 +33,8 @@ class Commands(typer.Typer):
         if places:
 
             class Group(TyperGroup):
-                def __init__(self, **made: Any) -> None:
-                    super().__init__(**made | {"commands": Table(places or {})})
+                def __init__(self, **arguments: Any) -> None:
+                    super().__init__(**arguments | {"commands": Table(places or {})})
 
             options["cls"] = Group
         super().__init__(
@@ -45,9 +45,8 @@ class Commands(typer.Typer):
             **options,
         )
         if places:
-            self.callback()(
-                lambda: None
-            )  # without one, typer takes an app that has no commands of its own for a mistake
+            # Without a callback, typer rejects an app that has no registered commands.
+            self.callback()(lambda: None)
 
     def command(self, name: str | None = None, **options: Any) -> Any:
         return super().command(name, **{"cls": WithSettings, **options})
@@ -60,40 +59,41 @@ class Commands(typer.Typer):
 
 
 def command(*lines: str, **options: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Give a function, as a command, examples on its help page, and options of typer."""
+    """Return a decorator that attaches help examples and typer options to a command's function."""
 
-    def mark(function: Callable[..., None]) -> Callable[..., None]:
+    def decorate(function: Callable[..., None]) -> Callable[..., None]:
         vars(function)["command"] = {"epilog": examples(*lines), **options}
         return function
 
-    return mark
+    return decorate
 
 
 def examples(*lines: str) -> str:
-    """The end of a help page."""
+    """Format example command lines as the epilog of a help page."""
     return "[bold]Examples[/bold]\n\n" + "\n\n".join(f"  [cyan]{line}[/cyan]" for line in lines)
 
 
 class Table(Mapping[str, Any]):
-    """Commands by name from a table of their places, as `module:name`. A module is imported when its command runs or its help is shown."""
+    """Commands by name, given as `module:name`. A module is imported when its command runs or its help is shown."""
 
     def __init__(self, places: Mapping[str, str]) -> None:
         self.places = places
-        self.made: dict[str, Any] = {}
+        self._loaded: dict[str, Any] = {}
 
     def __getitem__(self, name: str) -> Any:
-        if name not in self.made:
-            found = resolve_name(self.places[name])
-            if not isinstance(found, Commands):
-                alone = Commands()
-                alone.command(name, **vars(found).get("command", {}))(found)
-                found = alone
-            self.made[name] = typer.main.get_command(found)
-            self.made[name].name = name
+        if name not in self._loaded:
+            target = resolve_name(self.places[name])
+            if isinstance(target, Commands):
+                app = target
+            else:
+                app = Commands()
+                app.command(name, **vars(target).get("command", {}))(target)
+            self._loaded[name] = typer.main.get_command(app)
+            self._loaded[name].name = name
             if of_environment() != "en":
-                _translate(self.made[name])
+                _translate(self._loaded[name])
                 _break_chinese()
-        return self.made[name]
+        return self._loaded[name]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.places)
@@ -103,16 +103,17 @@ class Table(Mapping[str, Any]):
 
 
 def _break_chinese() -> None:
-    """Let `rich` break lines after any Chinese character, where punctuation allows it. By itself it does so at spaces only."""
+    """Patch `rich`, which wraps only at spaces, to wrap after any Chinese character where punctuation allows it."""
     from rich import _wrap
     from rich.text import Text
 
-    character, closing = "[\u2e80-\u2fff\u3040-\u9fff\uf900-\ufaff]", "，。；：、？！）」》”"
+    character = "[\u2e80-\u2fff\u3040-\u9fff\uf900-\ufaff]"
+    closing = "，。；：、？！）」》”"
     _wrap.re_word = re.compile(
         rf"\s*[（「《“]*(?:{character}|(?:(?!{character})[^\s{closing}])+)[{closing}]*\s*|\s*\S+\s*"
     )
 
-    def rstrip_end(self: Text, size: int) -> None:  # its own counts a Chinese character as one column
+    def rstrip_end(self: Text, size: int) -> None:  # rich's version counts a Chinese character as one column
         self.rstrip()
 
     Text.rstrip_end = rstrip_end  # type: ignore[method-assign]
@@ -122,12 +123,12 @@ PANELS = ("ARGUMENTS_PANEL_TITLE", "OPTIONS_PANEL_TITLE", "COMMANDS_PANEL_TITLE"
 
 
 def help_option(command: Any) -> Any:
-    """The option --help of a command."""
+    """Return a command's --help option."""
     return command.get_help_option(typer.Context(command, help_option_names=_HELP))
 
 
 def _translate(command: Any) -> None:
-    """Give a command, its parameters and its own commands help in the language of the terminal."""
+    """Translate the help of a command, its parameters and its subcommands into the terminal's language."""
     for name in PANELS:
         setattr(rich_utils, name, spoken(getattr(rich_utils, name)))
     command.help = spoken(command.help or "")
@@ -135,50 +136,57 @@ def _translate(command: Any) -> None:
     for parameter in (*command.params, help_option(command)):
         if getattr(parameter, "help", None):
             parameter.help = spoken(parameter.help)
-    inner = getattr(command, "commands", {})
-    for one in () if isinstance(inner, Table) else inner.values():
-        _translate(one)
+    subcommands = getattr(command, "commands", {})
+    if not isinstance(subcommands, Table):  # lazy commands are translated when they are loaded
+        for subcommand in subcommands.values():
+            _translate(subcommand)
 
 
 class WithSettings(TyperCommand):
-    """A command whose options and arguments may be written `key=value`. Names may have `_` or `-` between their words."""
+    """A command whose options and arguments can also be written `key=value`. `_` and `-` in names are equivalent."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        if not ctx.ignore_unknown_options:  # such a command reads its words itself
+        if not ctx.ignore_unknown_options:  # such commands parse their arguments themselves
             args, ctx.default_map = _settings(self.params, args)
         return super().parse_args(ctx, args)
 
     def make_parser(self, ctx: Any) -> Any:
-        unnamed = copy(self)  # the other words are the arguments that are not given by name
-        unnamed.params = [
-            one for one in self.params if one.param_type_name == "option" or one.name not in (ctx.default_map or ())
+        # Positional values fill only the arguments that were not given by name.
+        named = ctx.default_map or ()
+        command = copy(self)
+        command.params = [
+            parameter
+            for parameter in self.params
+            if parameter.param_type_name == "option" or parameter.name not in named
         ]
-        return TyperCommand.make_parser(unnamed, ctx)
+        return TyperCommand.make_parser(command, ctx)
 
 
 def _settings(parameters: Iterable[Any], args: list[str]) -> tuple[list[str], dict[str, Any]]:
-    """The words that typer reads itself, and the settings by the names of their parameters."""
-    known = {name: parameter for parameter in parameters for name in _names(parameter)}
+    """Split `args` into those that typer parses itself, and the values of settings by parameter name."""
+    by_name = {name: parameter for parameter in parameters for name in _names(parameter)}
     rest: list[str] = []
     settings: dict[str, Any] = {}
     words = iter(args)
     for word in words:
         name, equals, value = word.partition("=")
-        parameter = known.get(name.lstrip("-").replace("-", "_"))
+        parameter = by_name.get(name.lstrip("-").replace("-", "_"))
         if word == "--":
             rest += [word, *words]
         elif word.startswith("-"):
-            flag = getattr(parameter, "is_flag", False)
-            if parameter is not None and (parameter.param_type_name == "argument" or (flag and equals)):
+            is_flag = getattr(parameter, "is_flag", False)
+            if parameter is not None and (parameter.param_type_name == "argument" or (is_flag and equals)):
                 settings[parameter.name] = _value(parameter, value if equals else next(words, None))
                 continue
-            rest.append((name.replace("_", "-") if name.startswith("--") else name) + equals + value)
-            if parameter is not None and not flag and not equals:
+            if name.startswith("--"):
+                name = name.replace("_", "-")
+            rest.append(name + equals + value)
+            if parameter is not None and not is_flag and not equals:
                 rest += islice(words, 1)
         elif not _SETTING.match(word) or os.path.exists(word) or (parameter is None and word.endswith(_FILES)):
             rest.append(word)
         elif parameter is None:
-            rest.append(f"--{name.replace('_', '-')}={value}")  # typer refuses it, and names the nearest option
+            rest.append(f"--{name.replace('_', '-')}={value}")  # typer rejects it and suggests the closest option
         elif parameter.name in settings:
             raise UserError(t("`{name}` is given twice", name), where=word)
         else:
@@ -187,15 +195,19 @@ def _settings(parameters: Iterable[Any], args: list[str]) -> tuple[list[str], di
 
 
 def _names(parameter: Any) -> set[str]:
-    """What a setting may be called: as the option; or as the argument in the help, where FILE is also `data`, as for training."""
+    """Return a parameter's names as a setting: its flags, or its metavar. FILE is also `data`, as in training."""
     names = {option.lstrip("-").replace("-", "_") for option in parameter.opts}
-    if parameter.param_type_name == "argument" and (shown := re.match("[A-Z]+", parameter.metavar or "")):
-        names |= {"file", "data"} if shown[0] == "FILE" else {shown[0].lower()}
+    if parameter.param_type_name != "argument":
+        return names
+    if metavar := re.match("[A-Z]+", parameter.metavar or ""):
+        names.add(metavar[0].lower())
+        if metavar[0] == "FILE":
+            names.add("data")
     return names
 
 
 def _value(parameter: Any, text: str | None) -> Any:
-    """The value as typer takes it: None for the default, a list for what can be repeated, else text."""
+    """Convert a value for typer: None for the default, a list for a repeatable parameter, otherwise the text."""
     if text is None or (text == "null" and parameter.default is None and not parameter.required):
         return None
     if not (getattr(parameter, "multiple", False) or parameter.nargs == -1):

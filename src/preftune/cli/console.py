@@ -1,4 +1,4 @@
-"""Output of the commands: results on stdout, progress and errors on stderr."""
+"""Console output of the commands: results go to stdout, progress and errors to stderr."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ __all__ = ["complain", "progress_console", "results_console", "say"]
 
 
 def say(text: str) -> None:
-    """Print a result to stdout: a message in the language of the terminal, and data as it is."""
-    sys.stdout.write((spoken(text) if isinstance(text, Message) else text).rstrip("\n") + "\n")
+    """Print a result to stdout. A `Message` is translated into the terminal's language; other text is unchanged."""
+    if isinstance(text, Message):
+        text = spoken(text)
+    sys.stdout.write(text.rstrip("\n") + "\n")
     sys.stdout.flush()  # a closed pipe (`| head`) raises here and not at exit
 
 
 def complain(trouble: str | UserError) -> None:
-    """Print `preftune: message` to stderr as one red line without line breaks, or one for each of several mistakes."""
+    """Print `preftune: message` to stderr as a single red line, or one such line for each of several errors."""
     from rich.console import Console
 
     if isinstance(trouble, UserErrors):
-        for mistake in trouble.errors:
-            complain(mistake)
+        for error in trouble.errors:
+            complain(error)
         return
     message = trouble.message if isinstance(trouble, UserError) else trouble
     tell(error=to_json(message))

@@ -1,4 +1,4 @@
-"""`preftune chat`: talk to a model in the terminal, or to several side by side."""
+"""Interactive chat in the terminal, with one model or several side by side, optionally with retrieval (RAG)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from preftune.sampling.talk import answer, open_model
 
 @dataclass
 class Speaker:
-    """A model with its own conversation."""
+    """A model with its conversation history."""
 
     name: str
     policy: LanguageModel
@@ -42,71 +42,90 @@ def chat(
     images: Sequence[str] = (),
     facts: str | None = None,
 ) -> int:
-    """Answer each line of standard input, and remember the conversation. An empty line starts a new one; end of input leaves.
+    """Answer each line of standard input, keeping the history. An empty line resets it; end of input exits.
 
-    Every conversation begins with the `system` turn, if there is one, and its first question is about the `images`. Several models get the
-    same questions and remember their own answers. Before each question stands what the `facts` say about it.
+    Every conversation starts with the `system` prompt, if any, and its first message includes the `images`. All models
+    get the same messages and keep separate histories. For each message, passages are retrieved from `facts`.
     """
-    console, speakers = Console(), list[Speaker]()
-    known = open_facts(facts) if facts else None
-    for notice in known.notices if known else ():
-        console.print(notice, style="yellow", soft_wrap=True, markup=False)
+    console = Console()
+    documents = None
+    if facts:
+        documents = open_facts(facts)
+        for notice in documents.notices:
+            console.print(notice, style="yellow", soft_wrap=True, markup=False)
     for image in images:
-        open_image(image)  # a mistake shows before the models are loaded
-    for name, model in zip(names_of(models), models, strict=True):
-        with console.status(t("loading {name}", name)):
-            speakers.append(Speaker(name, *open_model(model)))
+        open_image(image)  # fail before the models are loaded
+    speakers = _load_speakers(models, console)
     if sys.stdin.isatty():
         console.print("Write a message. An empty line starts a new conversation; Ctrl-D leaves.", style="dim")
-    beginning, text = [Message("system", system)] if system.strip() else [], ""
+    initial_turns = [Message("system", system)] if system.strip() else []
+    text = ""
     while True:
         if not text.strip():
             for speaker in speakers:
-                speaker.turns = [*beginning]
+                speaker.turns = [*initial_turns]
         try:
             text = input("> " if sys.stdin.isatty() else "")
         except EOFError:
             return 0
-        asked = Message("user", text)
-        if images and speakers[0].turns == beginning:
-            asked = Message("user", MARK * len(images) + text, {IMAGES: images})
-        if text.strip() and _reply(asked, speakers, sampling, seed, console, known) and sys.stdin.isatty():
+        message = Message("user", text)
+        if images and speakers[0].turns == initial_turns:
+            message = Message("user", MARK * len(images) + text, {IMAGES: images})
+        truncated = text.strip() and _reply(message, speakers, sampling, seed, console, documents)
+        if truncated and sys.stdin.isatty():
             console.print(
                 t("Cut after {n} tokens; --max-new-tokens allows more.", sampling.max_new_tokens), style="dim"
             )
 
 
-def _reply(
-    asked: Message, speakers: Sequence[Speaker], sampling: Sampling, seed: int, console: Console, facts: Facts | None
-) -> bool:
-    """Let every model answer, readable while it does. Returns whether an answer was cut.
+def _load_speakers(models: Sequence[str], console: Console) -> list[Speaker]:
+    speakers = []
+    for name, model in zip(names_of(models), models, strict=True):
+        with console.status(t("loading {name}", name)):
+            speakers.append(Speaker(name, *open_model(model)))
+    return speakers
 
-    With facts the answer comes when it is whole, if they say it, with the names of the documents.
+
+def _reply(
+    message: Message,
+    speakers: Sequence[Speaker],
+    sampling: Sampling,
+    seed: int,
+    console: Console,
+    documents: Facts | None,
+) -> bool:
+    """Stream each model's answer to the terminal. Return whether any answer was truncated.
+
+    With `documents`, an answer is printed only once it is complete and checked for groundedness, with its sources.
     """
-    cut, read = False, dict[str, None]()
-    with _plain() if len(speakers) == 1 else _columns([speaker.name for speaker in speakers], console) as writers:
+    truncated = False
+    source_names: dict[str, None] = {}  # an ordered set
+    names = [speaker.name for speaker in speakers]
+    display = _plain() if len(speakers) == 1 else _columns(names, console)
+    with display as writers:
         for speaker, write in zip(speakers, writers, strict=True):
-            speaker.turns.append(asked)
-            turns = facts.tell(speaker.turns) if facts else speaker.turns
-            read |= dict.fromkeys(sources(turns[0]))
-            said = answer(
-                speaker.policy, speaker.tokenizer, turns, sampling, seed, (lambda _: None) if facts else write
-            )
-            text = backed(facts, turns, said.text) if facts else said.text
-            if facts:
+            speaker.turns.append(message)
+            turns = documents.tell(speaker.turns) if documents else speaker.turns
+            source_names |= dict.fromkeys(sources(turns[0]))
+            if documents:
+                reply = answer(speaker.policy, speaker.tokenizer, turns, sampling, seed, lambda _: None)
+                text = backed(documents, turns, reply.text)
                 write(text)
+            else:
+                reply = answer(speaker.policy, speaker.tokenizer, turns, sampling, seed, write)
+                text = reply.text
             speaker.turns.append(Message("assistant", text))
-            cut |= said.cut
-    if read:
+            truncated |= reply.cut
+    if source_names:
         Console(stderr=True).print(
-            t("It has read: {documents}", ", ".join(read)), style="dim", soft_wrap=True, markup=False
+            t("It has read: {documents}", ", ".join(source_names)), style="dim", soft_wrap=True, markup=False
         )
-    return cut
+    return truncated
 
 
 @contextmanager
 def _plain() -> Iterator[list[Callable[[str], None]]]:
-    """Where the only model writes: as it is, for programs that read it."""
+    """Yield the writer for a single model: unformatted, so that programs can read the output."""
 
     def write(piece: str) -> None:
         sys.stdout.write(piece)
@@ -118,7 +137,7 @@ def _plain() -> Iterator[list[Callable[[str], None]]]:
 
 @contextmanager
 def _columns(names: Sequence[str], console: Console) -> Iterator[list[Callable[[str], None]]]:
-    """Where several models write: a column for each."""
+    """Yield a writer for each model, which appends to its column of a live table."""
     texts = [Text() for _ in names]
     table = Table(expand=True, box=None)
     for name in names:

@@ -1,4 +1,4 @@
-"""The commands of `preftune`: where each is. Its module is imported when it runs or its help is shown."""
+"""The `preftune` command line: the table of lazily imported commands, and the mapping of errors to exit codes."""
 
 from __future__ import annotations
 
@@ -51,12 +51,13 @@ _PLACES = {
     "push": "preftune.cli.push:push",
 }
 ON_A_CLUSTER = "preftune.experiments.cluster:train"
-"""How `train` starts a run with the section `cluster`."""
+"""The function that `train` calls to launch a run whose config has a `cluster` section."""
 
 app = Commands(
     name="preftune",
     places=_PLACES,
-    help="Train language models from human feedback.\n\nTo try it with a small model and bundled data:  preftune quickstart\n\n"
+    help="Train language models from human feedback.\n\n"
+    "To try it with a small model and bundled data:  preftune quickstart\n\n"
     "All commands take options as --key value and as key=value.",
     invoke_without_command=True,
 )
@@ -77,7 +78,7 @@ def _root(
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code. A user's mistake is printed as one line on stderr."""
+    """Run one command and return its exit code. A user error is printed as one line on stderr."""
     from preftune.cli.console import complain, progress_console
     from preftune.runs.signals import Stopped
 
@@ -110,9 +111,10 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 
 def _usage_error(error: Any) -> str | None:
-    """The message for a wrong command or option; None for any other error. (typer's classes for these errors are private.)
+    """Return the message for a wrong command or option; None for any other error.
 
-    It is empty for a group of commands without one of them: its help is on the screen already.
+    The message is empty for a command group without a subcommand, whose help has already been printed. Errors are
+    recognized by their attributes, because typer's exception classes are private.
     """
     if not hasattr(error, "format_message"):
         return None
@@ -124,27 +126,29 @@ def _usage_error(error: Any) -> str | None:
     if match := re.match(r"No such command '(.+?)'(?:\. Did you mean (.+)\?)?", message):
         from preftune.methods import METHODS
 
-        if match[1] in METHODS:
-            return t("No such command '{name}'. Did you mean `preftune train {name}`?", match[1])
-        if os.path.exists(match[1]):
-            return t("No such command '{name}'. Did you mean `preftune data show {name}`?", match[1])
-        if match[1] in COMMANDS:
-            return t("No such command '{name}'. {instead}", match[1], t(COMMANDS[match[1]]))
-        near = "No such command '{name}'. Did you mean {near}?"
-        message = t(near, match[1], match[2]) if match[2] else t("No such command '{name}'.", match[1])
+        name, suggestion = match.groups()
+        if name in METHODS:
+            return t("No such command '{name}'. Did you mean `preftune train {name}`?", name)
+        if os.path.exists(name):
+            return t("No such command '{name}'. Did you mean `preftune data show {name}`?", name)
+        if name in COMMANDS:
+            return t("No such command '{name}'. {instead}", name, t(COMMANDS[name]))
+        if suggestion:
+            message = t("No such command '{name}'. Did you mean {near}?", name, suggestion)
+        else:
+            message = t("No such command '{name}'.", name)
     return listed((message, t("See `{command}`.", f"{path} --help")), " ")
 
 
 def _said(error: Any) -> str:
-    """What typer says of a wrong option, as a message of ours."""
+    """Convert typer's error about an option or argument into a translatable message."""
     if hasattr(error, "possibilities"):
-        near = ", ".join(sorted(error.possibilities or ()))
-        return t(
-            "No such option: {name}. Did you mean {near}?" if near else "No such option: {name}.",
-            error.option_name,
-            *([near] * bool(near)),
-        )
+        suggestions = ", ".join(sorted(error.possibilities or ()))
+        if suggestions:
+            return t("No such option: {name}. Did you mean {near}?", error.option_name, suggestions)
+        return t("No such option: {name}.", error.option_name)
     if hasattr(error, "param_type") and error.param is not None and not error.message:
-        missing = "Missing argument {name}." if error.param.param_type_name == "argument" else "Missing option {name}."
-        return t(missing, error.param.get_error_hint())
+        if error.param.param_type_name == "argument":
+            return t("Missing argument {name}.", error.param.get_error_hint())
+        return t("Missing option {name}.", error.param.get_error_hint())
     return f"{error.format_message().rstrip('.')}."

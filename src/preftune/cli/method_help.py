@@ -31,11 +31,11 @@ ESSENTIAL = (
     "method.clip",
     "method.passes",
 )
-"""What most runs set, beside the settings that only this method has."""
+"""Settings that most runs set. The help lists them together with the method's specific ones."""
 
 
 class WithMethodHelp(TyperCommand):
-    """A command that takes settings: `preftune train METHOD --help` shows those that matter for the method."""
+    """A training command for which `METHOD --help` shows the main settings of that method."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         words = [word for word in args if word not in ("-h", "--help")]
@@ -50,7 +50,7 @@ class WithMethodHelp(TyperCommand):
 
 
 def show(name: str) -> None:
-    """Print what a method does, and the settings that matter for it."""
+    """Print a method's summary and its main settings."""
     from rich.cells import cell_len, set_cell_size
 
     from preftune.cli.console import say
@@ -58,21 +58,21 @@ def show(name: str) -> None:
     from preftune.methods import find
 
     method = find(name)
-    own = [f"method.{key}" for key in method.options.__annotations__]
-    rows = [row for row in keys(method.config) if row.key in (*own, *ESSENTIAL)]
-    needed = {"model": "smollm2", "data": "FILE", "output": f"runs/{name}", "judge": "REWARD_MODEL"}
-    example = " ".join(f"{row.key}={needed[row.key]}" for row in rows if row.required)
+    specific = [f"method.{key}" for key in method.options.__annotations__]
+    rows = [row for row in keys(method.config) if row.key in (*specific, *ESSENTIAL)]
+    placeholders = {"model": "smollm2", "data": "FILE", "output": f"runs/{name}", "judge": "REWARD_MODEL"}
+    example = " ".join(f"{row.key}={placeholders[row.key]}" for row in rows if row.required)
     with speaking():
-        lines = [(row.key, t("required") if row.required else row.default, row.brief) for row in rows]
-        widths = [max(cell_len(line[column]) for line in lines) for column in (0, 1)]
+        defaults = [t("required") if row.required else row.default for row in rows]
+        key_width = max(cell_len(row.key) for row in rows)
+        default_width = max(map(cell_len, defaults))
+        lines = [
+            f"  {set_cell_size(row.key, key_width)}  {set_cell_size(default, default_width)}  {row.brief}"
+            for row, default in zip(rows, defaults, strict=True)
+        ]
         say(t("{title}: {summary}.", t(method.title), t(method.summary)))
         say(t("Each record needs {needs}.\n\nSettings that matter most, with their defaults:", t(method.needs)))
-        say(
-            "\n".join(
-                f"  {set_cell_size(key, widths[0])}  {set_cell_size(default, widths[1])}  {doc}"
-                for key, default, doc in lines
-            )
-        )
+        say("\n".join(lines))
         say(t("\nExample:       {command}", f"preftune train {name} {example}"))
         say(t("All settings:  {command}", f"preftune config {name}"))
         say(t("Flags do the same: --lr 1e-5 is lr=1e-5."))

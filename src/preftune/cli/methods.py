@@ -1,4 +1,4 @@
-"""The methods as a table, for the command line and for the pages."""
+"""The command `preftune methods`: the table of training methods, for the terminal and for the docs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _ARXIV = re.compile(r"\d{4}\.\d{4,5}")
 
 
 def methods_table() -> str:
-    """The methods as a Markdown table."""
+    """Return all methods as a Markdown table."""
     lines = ["| method | name | data: each record needs | paper | what it does |", "| --- | --- | --- | --- | --- |"]
     for name, title, needs, paper, summary in method_rows():
         lines.append(f"| `{name}` | {cell(title)} | {cell(needs)} | {paper_link(paper) or '-'} | {cell(summary)} |")
@@ -26,17 +26,19 @@ def methods_table() -> str:
 
 
 def method_rows() -> Iterator[tuple[str, str, str, str, str]]:
-    """Name, title, needs, paper and summary of each method, as words."""
+    """Yield each method's name, title, data requirement, paper and summary."""
     known.add_installed()
     for name, method in known.METHODS.items():
         yield name, method.title, method.needs, method.paper, method.summary
 
 
 def paper_link(paper: str) -> str:
+    """Return an arXiv id as a Markdown link, and any other citation unchanged."""
     return f"[{paper}](https://arxiv.org/abs/{paper})" if _ARXIV.fullmatch(paper) else paper
 
 
 def cell(text: str) -> str:
+    """Escape text for a cell of a Markdown table."""
     return text.replace("|", "\\|")
 
 

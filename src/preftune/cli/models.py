@@ -1,4 +1,4 @@
-"""`preftune models`: which model to take."""
+"""The command `preftune models`: suggest base models that fit a language, a time budget and this hardware."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ GIB = 2**30
 
 @command("preftune models", "preftune models --language zh --minutes 30")
 def models(
-    language: Annotated[str, typer.Option(help="The language that the model shall speak: en, zh, de and so on.")] = "",
-    minutes: Annotated[int, typer.Option(min=0, help="How long a training may take on this computer.")] = 0,
+    language: Annotated[str, typer.Option(help="The language that the model should speak: en, zh, de and so on.")] = "",
+    minutes: Annotated[int, typer.Option(min=0, help="How long training may take on this computer.")] = 0,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print JSON, for programs; all models if no time is given.")
     ] = False,
@@ -29,32 +29,33 @@ def models(
     from preftune.cli.console import progress_console, results_console, say
     from preftune.training import suggested
 
-    everything, asks = as_json and not minutes, sys.stdin.isatty() and not as_json
-    if asks and not language:
+    list_all = as_json and not minutes
+    interactive = sys.stdin.isatty() and not as_json
+    if interactive and not language:
         language = typer.prompt(
             spoken(t("Which language shall the model speak? (en, zh, de, ...)")), default=of_environment()
         )
-    if asks and not minutes:
+    if interactive and not minutes:
         minutes = typer.prompt(spoken(t("How many minutes may a training take here?")), default=30, type=int)
-    language, minutes = (language or of_environment()).strip().lower()[:2], minutes or 30
-    known = suggested.speaking(language)
+    language = (language or of_environment()).strip().lower()[:2]
+    minutes = minutes or 30
+    candidates = suggested.speaking(language)
     with progress_console().status("Measuring this computer"):
-        needs = suggested.measured(known)
-    rows = [*zip(known, needs, strict=True)] if everything else suggested.suggest(language, minutes, needs)
+        needs = suggested.measured(candidates)
+    if list_all:
+        rows = [*zip(candidates, needs, strict=True)]
+    else:
+        rows = suggested.suggest(language, minutes, needs)
     if as_json:
         say(json.dumps([asdict(model) | asdict(need) for model, need in rows]))
         return
     table = Table(Column("model", no_wrap=True), "download", "licence", "memory", "time here")
     for model, need in rows:
-        memory, took = f"{need.memory / GIB:.1f} GB", need.seconds / 60
-        time = t("{n} min", round(took)) if took < 120 else t("{n} h", round(took / 60))
-        table.add_row(
-            model.name,
-            f"{model.download / 1e9:.1f} GB",
-            model.licence,
-            memory if need.memory <= need.available else t("{what}, too much", memory),
-            time if took <= minutes else t("{what}, too long", time),
-        )
+        memory = f"{need.memory / GIB:.1f} GB"
+        if need.memory > need.available:
+            memory = t("{what}, too much", memory)
+        time = _format_training_time(need.seconds / 60, minutes)
+        table.add_row(model.name, f"{model.download / 1e9:.1f} GB", model.licence, memory, time)
     console = results_console()
     console.print(table)
     about = "Time and memory are for {n} comparisons of about {words} words, by DPO with LoRA."
@@ -62,3 +63,11 @@ def models(
     console.print(t("Go on with:"), highlight=False)
     line = ["preftune train dpo", f"model={rows[0][0].name}", "data=YOUR_DATA", "output=runs/mine", *suggested.SETTINGS]
     console.print(f"  {' '.join(line)}", soft_wrap=True, markup=False, highlight=False)
+
+
+def _format_training_time(minutes: float, budget: int) -> str:
+    if minutes < 120:
+        time = t("{n} min", round(minutes))
+    else:
+        time = t("{n} h", round(minutes / 60))
+    return time if minutes <= budget else t("{what}, too long", time)

@@ -1,6 +1,7 @@
-"""`preftune run`: the stages of a pipeline, each an ordinary command. Finished ones are skipped, an interrupted one continues.
+"""The command `preftune run`: a multi-stage pipeline, such as SFT, reward model and PPO.
 
-`stage:NAME` in a setting or command is the final model of an earlier training; `stage:NAME/FILE` is a file in a stage's folder.
+Each stage is an ordinary command. Finished stages are skipped, and an interrupted one resumes. In a setting or a
+command, `stage:NAME` is the final model of an earlier training stage, and `stage:NAME/FILE` a file in a stage's folder.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import re
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -29,7 +31,7 @@ from preftune.runs.directory import FINAL, free_name
 from preftune.runs.durable import replace_file, sha256_of
 
 STATE = "pipeline.json"
-"""What every finished stage was made from."""
+"""The file that records, for each stage, the hash of its inputs and whether it has finished."""
 _STAGE = re.compile(r"\bstage:([A-Za-z0-9][\w.-]*)(/[^\s,\]\"']*)?")
 
 
@@ -42,7 +44,8 @@ class PipelineConfig(Section):
     output: Text = Field(description="Folder of the pipeline; each stage has a folder in it.")
     shared: dict[str, Any] = Field({}, description="Settings of all trainings.")
     stages: dict[Name, dict[str, Any] | str] = Field(
-        description="A training, as its settings (`use` is the method; default: the stage's name), or any other command of Preftune."
+        description="A training, as its settings (`use` is the method; default: the stage's name), "
+        "or any other command of Preftune."
     )
 
     @model_validator(mode="after")
@@ -57,7 +60,7 @@ class PipelineConfig(Section):
 
 
 def load(path: Path) -> PipelineConfig:
-    """Read a pipeline's file. Raises UserError for mistakes, with file and key."""
+    """Read a pipeline file. Raises UserError with the file and the key if it is invalid."""
     if not path.is_file():
         raise UserError(
             "no such file", where=str(path), fix="Start from recipes/pipeline.yml; `preftune recipes` writes it."
@@ -74,7 +77,7 @@ def load(path: Path) -> PipelineConfig:
 
 @dataclass(frozen=True)
 class PipelineStage:
-    """One command: its words after `preftune`, and the earlier stages whose results it reads."""
+    """One command: its arguments after `preftune`, and the earlier stages whose outputs it reads."""
 
     name: str
     words: tuple[str, ...]
@@ -82,58 +85,72 @@ class PipelineStage:
 
 
 def stages(config: PipelineConfig) -> list[PipelineStage]:
-    """The commands of a pipeline. Raises UserError for a stage that is used before it runs."""
-    trainings = {name for name, stage in config.stages.items() if isinstance(stage, dict)}
-    made: list[PipelineStage] = []
+    """Return the commands of a pipeline. Raises UserError if a stage refers to one that has not run yet."""
+    planned: list[PipelineStage] = []
     for name, stage in config.stages.items():
-        reads: list[str] = []
-
-        def place(match: re.Match[str], name: str = name, reads: list[str] = reads) -> str:
-            other, file = match[1], match[2]
-            if other != name:
-                if other not in {one.name for one in made}:
-                    known = ", ".join(one.name for one in made) or t("none")
-                    raise UserError(
-                        t("`stage:{other}` is no earlier stage", other),
-                        where=f"stages.{name}",
-                        fix=t("Earlier stages: {known}.", known),
-                    )
-                reads.append(other)
-            folder = Path(config.output, other)
-            return f"{folder}{file}" if file is not None else str(folder / FINAL if other in trainings else folder)
-
         if isinstance(stage, str):
-            words = [_STAGE.sub(place, word) for word in shlex.split(stage)[1:]]
+            command_words = []
+            arguments = shlex.split(stage)[1:]
         else:
             settings = {**config.shared, **stage, "output": str(Path(config.output, name))}
-            method = str(settings.pop("use", name))
-            words = [
-                "train",
-                method,
-                *(_STAGE.sub(place, f"{key}={json.dumps(value)}") for key, value in settings.items()),
-            ]
-        made.append(PipelineStage(name, tuple(words), tuple(dict.fromkeys(reads))))
-    return made
+            command_words = ["train", str(settings.pop("use", name))]
+            arguments = [f"{key}={json.dumps(value)}" for key, value in settings.items()]
+        reads = _find_dependencies(name, arguments, [earlier.name for earlier in planned])
+        words = [*command_words, *(_STAGE.sub(partial(_expand_reference, config), word) for word in arguments)]
+        planned.append(PipelineStage(name, tuple(words), reads))
+    return planned
+
+
+def _find_dependencies(name: str, arguments: Sequence[str], earlier: Sequence[str]) -> tuple[str, ...]:
+    """Return the other stages that the arguments refer to. Raises UserError for one that is not in `earlier`."""
+    dependencies = []
+    for argument in arguments:
+        for other, _file in _STAGE.findall(argument):
+            if other == name:
+                continue
+            if other not in earlier:
+                raise UserError(
+                    t("`stage:{other}` is no earlier stage", other),
+                    where=f"stages.{name}",
+                    fix=t("Earlier stages: {known}.", ", ".join(earlier) or t("none")),
+                )
+            dependencies.append(other)
+    return tuple(dict.fromkeys(dependencies))
+
+
+def _expand_reference(config: PipelineConfig, reference: re.Match[str]) -> str:
+    """Return the path that `stage:NAME` or `stage:NAME/FILE` refers to."""
+    name, file = reference.groups()
+    folder = Path(config.output, name)
+    if file is not None:
+        return f"{folder}{file}"
+    is_training = isinstance(config.stages[name], dict)
+    return str(folder / FINAL if is_training else folder)
 
 
 def run(config: PipelineConfig, run_command: Callable[[Sequence[str]], int], console: Console) -> int:
-    """Run the stages that are not finished; `run_command` runs one. Returns the exit code of the first that fails, else 0.
+    """Run the unfinished stages with `run_command`. Return the exit code of the first one that fails, or 0.
 
-    A stage runs again if its settings, the files that it reads or an earlier stage that it reads changed. Its old folder is kept aside.
+    A stage runs again if its settings, its input files or a stage that it depends on have changed. Its old folder is
+    moved aside.
     """
-    output, every = Path(config.output), stages(config)
-    state, keys = _state(output), dict[str, str]()
-    for number, stage in enumerate(every, start=1):
-        title = t("{number} of {all}: {name}", number, len(every), stage.name)
-        keys[stage.name] = key = _key(stage, keys)
-        known = state.get(stage.name, {})
-        if known == {"key": key, "finished": True} and (output / stage.name).exists():
+    output = Path(config.output)
+    planned = stages(config)
+    state = _state(output)
+    keys: dict[str, str] = {}
+    for number, stage in enumerate(planned, start=1):
+        title = t("{number} of {all}: {name}", number, len(planned), stage.name)
+        folder = output / stage.name
+        key = _key(stage, keys)
+        keys[stage.name] = key
+        recorded = state.get(stage.name, {})
+        if recorded == {"key": key, "finished": True} and folder.exists():
             console.print(t("{title} is finished", title), soft_wrap=True)
             continue
-        if known.get("key") != key and (output / stage.name).exists():
-            aside = (output / stage.name).rename(free_name(output / stage.name))
+        if recorded.get("key") != key and folder.exists():
+            aside = folder.rename(free_name(folder))
             console.print(t("{title} has changed; its old results are now in {output}", title, aside), soft_wrap=True)
-        (output / stage.name).mkdir(parents=True, exist_ok=True)
+        folder.mkdir(parents=True, exist_ok=True)
         _write(output, state, stage.name, {"key": key, "finished": False})
         console.print(
             t("\n[bold]{title}[/bold]\npreftune {words}", title, shlex.join(stage.words)),
@@ -148,12 +165,12 @@ def run(config: PipelineConfig, run_command: Callable[[Sequence[str]], int], con
             return code
         _write(output, state, stage.name, {"key": key, "finished": True})
         gc.collect()  # reference cycles would keep the stage's models in memory
-    console.print(t("\nAll {n} stages are finished: {output}", len(every), output), soft_wrap=True)
+    console.print(t("\nAll {n} stages are finished: {output}", len(planned), output), soft_wrap=True)
     return 0
 
 
 def _key(stage: PipelineStage, earlier: dict[str, str]) -> str:
-    """A hash of all that decides a stage's result: its words, the files that they name, and the earlier stages that it reads."""
+    """Hash a stage's inputs: its arguments, the files that they name, and the keys of the stages that it reads."""
     digest = hashlib.sha256(json.dumps([stage.words, [earlier[name] for name in stage.reads]]).encode())
     for word in re.findall(r"[^\s\"'\[\],{}=]+", " ".join(stage.words)):
         path = Path(word.partition("#")[0])
@@ -184,7 +201,7 @@ def _write(output: Path, state: dict[str, Any], name: str, value: dict[str, Any]
 def run_pipeline(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="File with the stages.", show_default=False)],
 ) -> None:
-    """Run a pipeline: trainings and other commands, one after the other. Repeat it to continue; finished stages are skipped."""
+    """Run a pipeline of training runs and other commands in order. Repeat it to resume; finished stages are skipped."""
     from preftune.cli.console import progress_console
     from preftune.cli.main import run as run_command
 

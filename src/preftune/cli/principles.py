@@ -1,7 +1,8 @@
-"""`preftune revise` and `preftune label`: feedback from a model that follows a file of principles."""
+"""The commands `preftune revise` and `preftune label`: constitutional AI and RLAIF, from a file of principles."""
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable
 from pathlib import Path
@@ -39,7 +40,7 @@ def revise(
     precision: options.Precision = "auto",
     **reading: Any,
 ) -> None:
-    """Have a model criticise and revise responses by written principles (constitutional AI). A stopped command continues."""
+    """Have a model critique and revise responses by principles (constitutional AI). A stopped command continues."""
     from preftune.cli.console import progress_console
     from preftune.config.principles import load
     from preftune.data import formats
@@ -50,37 +51,29 @@ def revise(
     from preftune.sampling.journal import partial, refuse_existing, work_through
     from preftune.sampling.sampling import Sampling
 
-    written, sampling = load(principles), Sampling(max_new_tokens, temperature)
+    constitution = load(principles)
+    sampling = Sampling(max_new_tokens, temperature)
     refuse_existing(formats.writable(output))
-    read = _read(formats.read_prompts, files, **reading)
+    data = _read(formats.read_prompts, files, **reading)
     header = {"revisions": rounds, "seed": seed, "temperature": temperature, "max_new_tokens": max_new_tokens}
-    header |= _facts(read, model, principles)
+    header |= _facts(data, model, principles)
     console = progress_console()
     with partial(output, header) as journal, open_chat(model, sampling, precision=precision, console=console) as chat:
-        revising = lambda **progress: run(read.examples, chat, written, rounds, journal, seed=seed, **progress)
-        made = work_through(revising, console, "answers", len(read.examples) * (2 * rounds + 1))
-        whole = [one for one in made if len(one.responses) > 1]
+        revise_all = functools.partial(run, data.examples, chat, constitution, rounds, journal, seed=seed)
+        records = work_through(revise_all, console, "answers", len(data.examples) * (2 * rounds + 1))
+        revised = [record for record in records if len(record.responses) > 1]
         reasons = reasons_of(line.get("why", "") for line in journal.samples())
-        if not whole:
-            fix = "Raise --max-new-tokens, or choose another model."
+        if not revised:
             raise UserError(
                 t("no record has a whole revision: of the model's answers {reasons}", reasons),
                 where=_name(model),
-                fix=fix,
+                fix="Raise --max-new-tokens, or choose another model.",
             )
-        formats.write(whole, output)
-    dropped = t("; left out: {n}", len(made) - len(whole)) if len(whole) < len(made) else ""
-    answers = t("; answers that are not whole: {reasons}", reasons) if reasons else ""
-    console.print(
-        t(
-            "[bold]{output}[/bold]: {n} records, the last revision ranked first{dropped}{answers}",
-            output,
-            len(whole),
-            dropped,
-            answers,
-        ),
-        soft_wrap=True,
-    )
+        formats.write(revised, output)
+    dropped = t("; left out: {n}", len(records) - len(revised)) if len(revised) < len(records) else ""
+    incomplete = t("; answers that are not whole: {reasons}", reasons) if reasons else ""
+    template = "[bold]{output}[/bold]: {n} records, the last revision ranked first{dropped}{answers}"
+    console.print(t(template, output, len(revised), dropped, incomplete), soft_wrap=True)
 
 
 @command("preftune label samples.jsonl --model smollm2 --principles recipes/principles.yml --output labelled.jsonl")
@@ -143,46 +136,39 @@ def label(
     from preftune.sampling.journal import partial, refuse_existing, work_through
     from preftune.sampling.sampling import Sampling
 
-    written = load(principles)
+    constitution = load(principles)
     refuse_existing(formats.writable(output))
-    read = _read(formats.read, files, **reading)
-    count = sum(math.comb(len(one.responses), 2) for one in read.examples) * (1 if one_order else 2)
-    if not count:
+    data = _read(formats.read, files, **reading)
+    pair_count = sum(math.comb(len(example.responses), 2) for example in data.examples)
+    if not pair_count:
         raise UserError(
             "no record has two responses to compare",
             where=files[0],
             fix="Sample several with `preftune sample MODEL -n 4`.",
         )
     console = progress_console()
-    header = {"labels": 1, "seed": seed, "one_order": one_order, **_facts(read, model, principles)}
+    header = {"labels": 1, "seed": seed, "one_order": one_order, **_facts(data, model, principles)}
     with (
         partial(output, header) as journal,
         open_chat(model, Sampling(512, 0.0), precision=precision, console=console) as chat,
     ):
-        how: dict[str, Any] = {"name": _name(model), "clamp": clamp, "both_orders": not one_order, "seed": seed}
-        labelling = lambda **progress: run(read.examples, chat, written, journal, **how, **progress)
-        made = work_through(labelling, console, "questions", count)
-        if not made.examples:
+        settings: dict[str, Any] = {"name": _name(model), "clamp": clamp, "both_orders": not one_order, "seed": seed}
+        label_all = functools.partial(run, data.examples, chat, constitution, journal, **settings)
+        result = work_through(label_all, console, "questions", pair_count if one_order else 2 * pair_count)
+        if not result.examples:
             raise UserError(
                 "the model answered none of the questions with (A) or (B)", where=model, fix="Change `comparison`."
             )
-        formats.write(made.examples, output)
-    unclear = t(", {n} without a clear answer", made.unclear) if made.unclear else ""
+        formats.write(result.examples, output)
+    unclear = t(", {n} without a clear answer", result.unclear) if result.unclear else ""
     orders = t("each pair was asked in one order only" if one_order else "both orders are averaged")
-    bias = t("(A) was preferred in {share:.0%} of the answers; {orders}", made.prefers_first, orders)
-    console.print(
-        t(
-            "[bold]{output}[/bold]: {pairs} pairs labelled{unclear}; {bias}",
-            output,
-            made.pairs - made.unclear,
-            unclear,
-            bias,
-        ),
-        soft_wrap=True,
-    )
+    bias = t("(A) was preferred in {share:.0%} of the answers; {orders}", result.prefers_first, orders)
+    template = "[bold]{output}[/bold]: {pairs} pairs labelled{unclear}; {bias}"
+    console.print(t(template, output, result.pairs - result.unclear, unclear, bias), soft_wrap=True)
 
 
 def _teach(files: list[str], output: Path, eval_fraction: float | None, reading: dict[str, Any]) -> None:
+    """Write the judge's questions with the annotators' choices as answers: training data for an LLM judge."""
     from preftune.cli.console import progress_console
     from preftune.data import formats
     from preftune.data.held_out import split
@@ -190,13 +176,15 @@ def _teach(files: list[str], output: Path, eval_fraction: float | None, reading:
     from preftune.evaluation.outcomes import questions
 
     examples = _read(formats.read, files, **reading).examples
-    asked = questions(split(examples, eval_fraction)[0] if eval_fraction else examples)
-    if not asked:
+    if eval_fraction:
+        examples = split(examples, eval_fraction)[0]
+    records = questions(examples)
+    if not records:
         raise UserError("no record has two responses of which people prefer one", where=files[0])
-    formats.write(asked, output)
-    how = t("Learn them with `preftune train sft`, or with `preftune train grpo ... judge=final_answer`.")
+    formats.write(records, output)
+    advice = t("Learn them with `preftune train sft`, or with `preftune train grpo ... judge=final_answer`.")
     progress_console().print(
-        t("[bold]{output}[/bold]: {n} questions, each pair in both orders. {how}", output, len(asked), how),
+        t("[bold]{output}[/bold]: {n} questions, each pair in both orders. {how}", output, len(records), advice),
         soft_wrap=True,
     )
 
@@ -209,14 +197,14 @@ def _read(read: Callable[..., Dataset], files: list[str], **options: Any) -> Dat
 
 
 def _name(model: str) -> str:
-    """The name of the model as an annotator: without the address, and without the variable that has the API key."""
+    """Return the model's name as an annotator, without the API's address and the variable that holds its key."""
     return model.partition("#")[2].partition(",")[0] if "://" in model else model
 
 
-def _facts(read: Dataset, model: str, principles: Path) -> dict[str, Any]:
-    """What the answers depend on, to recognise unfinished work."""
+def _facts(data: Dataset, model: str, principles: Path) -> dict[str, Any]:
+    """Return the inputs that the answers depend on. Partial results are resumed only if these match."""
     from preftune.runs.durable import sha256_of
     from preftune.runs.manifest import without_secrets
 
-    asked = without_secrets(model.partition(",")[0])
-    return {"data": read.sha256, "model": asked, "records": len(read.examples), "principles": sha256_of(principles)}
+    address = without_secrets(model.partition(",")[0])
+    return {"data": data.sha256, "model": address, "records": len(data.examples), "principles": sha256_of(principles)}

@@ -1,4 +1,4 @@
-"""`preftune push`: upload a final model to the Hugging Face Hub."""
+"""The command `preftune push`: upload a final model to the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def push(
     api = HfApi()
     try:
         url = api.create_repo(repo, private=private or None, exist_ok=True)
-        left = [".*", CARD, TRAINED_ON]  # the last tells whoever has a prompt whether the model learned it
+        ignored = [".*", CARD, TRAINED_ON]  # the last would reveal whether a given prompt was in the training data
         api.upload_folder(
             repo_id=url.repo_id,
             folder_path=model,
             commit_message="Upload model trained with Preftune",
-            ignore_patterns=left,
+            ignore_patterns=ignored,
         )
         if (model / CARD).is_file():
             text = on_the_hub((model / CARD).read_text(encoding="utf-8"), url.repo_id, score_formula(model))

@@ -1,4 +1,4 @@
-"""`preftune recipes`: the files of the folder `recipes`, for those who installed Preftune without a clone."""
+"""The command `preftune recipes`: copy the example configs into a folder, for installations without a clone."""
 
 from __future__ import annotations
 
@@ -16,24 +16,18 @@ from preftune.language import t
 
 @command("preftune recipes", "preftune recipes my-recipes")
 def recipes(folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new folder.")] = Path("recipes")) -> None:
-    """Write the recipes into a new folder: config files that run as they are, and principles for `preftune revise`."""
+    """Write the recipes into a new folder: ready-to-run config files, and principles for `preftune revise`."""
     from preftune.cli.console import say
 
     if folder.exists():
         raise UserError("this exists already", where=str(folder), fix="Name a new folder: preftune recipes FOLDER")
     shutil.copytree(_installed(), folder, ignore=shutil.ignore_patterns("__pycache__"))
-    say(
-        t(
-            "{folder} has {n} files. Try one: preftune train {file}",
-            folder,
-            len(list(folder.iterdir())),
-            folder / "sft.yaml",
-        )
-    )
+    count = len(list(folder.iterdir()))
+    say(t("{folder} has {n} files. Try one: preftune train {file}", folder, count, folder / "sft.yaml"))
 
 
 def _installed() -> Path:
-    """In a wheel the recipes are part of the package; in a clone they stand beside `src`."""
+    """Return the recipes folder: inside the package in a wheel, next to `src` in a clone."""
     package = Path(preftune.__file__).parent
     inside = package / "recipes"
     return inside if inside.is_dir() else package.parents[1] / "recipes"

@@ -1,4 +1,4 @@
-"""`preftune report`: the page of a run, or one that compares several."""
+"""The command `preftune report`: write the HTML report of one run, or a comparison of several."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`preftune select`: make training records from scored samples."""
+"""The command `preftune select`: turn scored samples into training data by rejection sampling, voting or pairing."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def best(files: Samples, output: options.Output, by: By = None, **reading: Any) 
     """Keep the best response of each prompt (Best-of-N, or RAFT per prompt), for SFT."""
     examples = _read(files, output, reading)
     _write(selection.choose(examples, selection.best, by), output)
-    known, _ = selection.with_scores(examples, by)
-    scores = [selection.scores_of(example, by).tolist() for example in known if example.responses]
+    scored, _ = selection.with_scores(examples, by)
+    scores = [selection.scores_of(example, by).tolist() for example in scored if example.responses]
     progress_console().print(in_words(best_of_n_curve(scores)), soft_wrap=True)
 
 
@@ -73,8 +73,11 @@ def vote(
     **reading: Any,
 ) -> None:
     """Keep a response with the most frequent final answer of each prompt (majority vote, self-consistency)."""
-    none = "No response has a clear final answer: a number, or what follows `####` or `answer is`. Others: `select best`, by score."
-    _write(selection.vote(_read(files, output, reading), weighted=weighted, by=by), output, none)
+    advice = (
+        "No response has a clear final answer: a number, or what follows `####` or `answer is`. "
+        "Others: `select best`, by score."
+    )
+    _write(selection.vote(_read(files, output, reading), weighted=weighted, by=by), output, advice)
 
 
 @app.command()
@@ -87,8 +90,8 @@ def threshold(
     **reading: Any,
 ) -> None:
     """Keep every response with at least this score."""
-    found = selection.choose(_read(files, output, reading, of_a_prompt=False), selection.threshold(least), by)
-    _write(found, output, "Choose a lower --at-least.")
+    examples = _read(files, output, reading, merge_by_prompt=False)
+    _write(selection.choose(examples, selection.threshold(least), by), output, "Choose a lower --at-least.")
 
 
 @app.command()
@@ -101,7 +104,7 @@ def raft(
     **reading: Any,
 ) -> None:
     """Keep the best responses of the whole file (RAFT over all prompts)."""
-    _write(selection.raft(_read(files, output, reading, of_a_prompt=False), share, by), output)
+    _write(selection.raft(_read(files, output, reading, merge_by_prompt=False), share, by), output)
 
 
 @app.command()
@@ -117,7 +120,7 @@ def rso(
 ) -> None:
     """Statistical rejection sampling (RSO): accept samples of policy * exp(score / beta)."""
     examples = _read(files, output, reading)
-    if max(len(one.responses) for one in examples) <= count:
+    if max(len(example.responses) for example in examples) <= count:
         notice = t("All responses are accepted: no prompt has more than {n}. Give a smaller --count.", count)
         progress_console().print(notice, style="yellow", soft_wrap=True)
     _write(selection.choose(examples, selection.rso(count, beta, seed), by), output)
@@ -141,56 +144,52 @@ def pairs(
             t("unknown pairing {how!r}", how), where="--how", fix=t("Known: {pairings}.", ", ".join(PAIRINGS))
         )
     examples = _read(files, output, reading)
-    none = "The responses to each prompt have equal scores: sample more of them, or score them with a finer judge."
+    advice = "The responses to each prompt have equal scores: sample more of them, or score them with a finer judge."
     if all(len(example.responses) < 2 for example in examples):
-        none = "Each prompt has one response: sample several, or give a file in which the same prompts have more."
-    _write(selection.pairs(examples, how, seed, by), output, none)
+        advice = "Each prompt has one response: sample several, or give a file in which the same prompts have more."
+    _write(selection.pairs(examples, how, seed, by), output, advice)
 
 
 def _read(
-    files: Sequence[str], output: Path, reading: dict[str, Any], *, of_a_prompt: bool = True
+    files: Sequence[str], output: Path, reading: dict[str, Any], *, merge_by_prompt: bool = True
 ) -> Sequence[Example]:
-    """The records. For a choice among the responses `of_a_prompt`, those in rows of their own, as of several models, are put together."""
+    """Read the records. With `merge_by_prompt`, rows with the same prompt (from several models, say) are merged."""
     from preftune.runs.distributed import require_one_process
 
     require_one_process("preftune select")
     if formats.writable(output).exists():
         raise UserError("the file already exists", where=str(output), fix="Remove it, or choose another --output.")
     examples = formats.read(list(files), **reading).examples
-    if (joined := together(examples) if of_a_prompt else None) is None:
+    if not merge_by_prompt:
         return examples
-    progress_console().print(about_joined(examples, joined), soft_wrap=True)
-    return joined
+    merged = together(examples)
+    if merged is None:
+        return examples
+    progress_console().print(about_joined(examples, merged), soft_wrap=True)
+    return merged
 
 
 def _write(
-    selected: Selected, output: Path, if_none: str = "The file has no responses: sample some with `preftune sample`."
+    selected: Selected, output: Path, advice: str = "The file has no responses: sample some with `preftune sample`."
 ) -> None:
-    """Write the records, and print how many responses were kept and how their scores changed. `if_none` is the advice if none was kept."""
-    total, kept = len(selected.before), len(selected.after)
+    """Write the records and print statistics of the selection. If nothing was kept, raise UserError with `advice`."""
+    total = len(selected.before)
+    kept = len(selected.after)
     if not selected.examples:
-        raise UserError(t("none of {total} responses was kept", total + selected.unscored), fix=if_none)
+        raise UserError(t("none of {total} responses was kept", total + selected.unscored), fix=advice)
     formats.write(selected.examples, output)
     checkable = [
         example for example in selected.examples if example.reference_answer is not None and len(example.responses) == 1
     ]
-    lines = [
-        t(
-            "kept {n} of {all} responses ({share:.0%}) in {records} records",
-            kept,
-            total,
-            kept / total,
-            len(selected.examples),
-        )
-    ]
+    template = "kept {n} of {all} responses ({share:.0%}) in {records} records"
+    lines = [t(template, kept, total, kept / total, len(selected.examples))]
     for line, scores in (("scores before: {figures}", selected.before), ("scores after: {figures}", selected.after)):
-        figures = {"mean": scores.mean(), "min": scores.min(), "median": np.median(scores), "max": scores.max()}
-        lines.append(t(line, listed(t(key) + f" {value:.4g}" for key, value in figures.items())))
+        statistics = {"mean": scores.mean(), "min": scores.min(), "median": np.median(scores), "max": scores.max()}
+        lines.append(t(line, listed(t(key) + f" {value:.4g}" for key, value in statistics.items())))
     if checkable:
-        right = sum(final_answer(example, example.responses[0]) for example in checkable)
-        lines.append(
-            t("final answers: {n:.0f} of {all} are right ({share:.1%})", right, len(checkable), right / len(checkable))
-        )
+        correct = sum(final_answer(example, example.responses[0]) for example in checkable)
+        accuracy = correct / len(checkable)
+        lines.append(t("final answers: {n:.0f} of {all} are right ({share:.1%})", correct, len(checkable), accuracy))
     if selected.unscored:
         lines.append(t("ignored {n} responses without a score", selected.unscored))
     if selected.prompts_without:

@@ -1,4 +1,4 @@
-"""`preftune train`, `check`, `plan`, `sweep` and `config`: commands that take a method, a config file and settings."""
+"""The commands `preftune train`, `check`, `plan`, `sweep` and `config`, which take a method, a config and settings."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from preftune.errors import EXIT_USER
 from preftune.language import speaking, t
 
 _WORDS_HELP = (
-    "A method (see `preftune methods`), a config file, or both; and settings that override it, as key=value or --key value. "
-    "METHOD may stand in the file: `use: dpo`. `preftune train METHOD --help` lists the settings that matter for a method."
+    "A method (see `preftune methods`), a config file, or both; and settings that override it, as key=value or "
+    "--key value. The file can name the METHOD: `use: dpo`. `preftune train METHOD --help` lists the settings that "
+    "matter for a method."
 )
 Words = Annotated[
     list[str] | None,
@@ -43,7 +44,7 @@ def train(words: Words = None) -> None:
         from preftune.cli.main import ON_A_CLUSTER
 
         raise typer.Exit(resolve_name(ON_A_CLUSTER)(words or [], config, progress_console()))
-    if os.environ.get("RANK", "0") == "0":  # at once: PyTorch takes seconds to load
+    if os.environ.get("RANK", "0") == "0":  # print first: PyTorch takes seconds to import
         line = t(
             "{name}: {model} learns from {data}. Output: {output}",
             name,
@@ -92,13 +93,14 @@ def plan(
     words: Words = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print it as JSON, for programs.")] = False,
 ) -> None:
-    """Say how much memory and time a run will take, and which settings fit: here, or on GPUs given as gpus=8 gpu_memory=80."""
+    """Estimate a run's memory and time, and find settings that fit: here, or on GPUs given as gpus=8 gpu_memory=80."""
     from preftune.cli.words import joined
 
     named = {word.lstrip("-").partition("=")[0]: word for word in joined(words or [])}
-    about: dict[str, str] = {
-        key: named.pop(key).partition("=")[2] for key in ("gpus", "gpu_memory", "gpu_tflops") if key in named
-    }
+    hardware: dict[str, str] = {}
+    for key in ("gpus", "gpu_memory", "gpu_tflops"):
+        if key in named:
+            hardware[key] = named.pop(key).partition("=")[2]
     name, config = resolve(list(named.values()), start=True)
     from preftune.cli.console import results_console
     from preftune.training.plan import forecast, machine_of
@@ -110,10 +112,12 @@ def plan(
 
         from preftune.cli.console import say
 
-        found = forecast(name, config, machine_of(about))
-        say(json.dumps(asdict(found) | {"fits": found.fits}))
-        raise typer.Exit(0 if found.fits else EXIT_USER)
-    raise typer.Exit(0 if run(name, config, machine_of(about), results_console()) else EXIT_USER)
+        estimate = forecast(name, config, machine_of(hardware))
+        say(json.dumps(asdict(estimate) | {"fits": estimate.fits}))
+        fits = estimate.fits
+    else:
+        fits = run(name, config, machine_of(hardware), results_console())
+    raise typer.Exit(0 if fits else EXIT_USER)
 
 
 @command(
@@ -122,7 +126,7 @@ def plan(
     **_TAKES_SETTINGS,
 )
 def sweep(words: Words = None) -> None:
-    """Train once for each combination of settings (key=value,value,...), and say which run is best on held-out records."""
+    """Train once for each combination of settings (key=value,value,...), and rank the runs on held-out records."""
     from preftune.cli.console import progress_console
     from preftune.cli.sweep import sweep as run
 
@@ -139,7 +143,7 @@ def show_config(
     words: Words = None,
     schema: Annotated[bool, typer.Option("--json-schema", help="Print a JSON Schema for editors.")] = False,
 ) -> None:
-    """Print a config file with every key of a method and its default. With a CONFIG or settings: the complete config of that run."""
+    """Print a config file with all keys of a method and their defaults, or the complete config of a given run."""
     from preftune.cli.console import say
     from preftune.config import file as configfile
     from preftune.config import schema as configschema
@@ -147,13 +151,13 @@ def show_config(
     name, path, overrides = parse(words or [])
     from preftune.methods import configured
 
-    kind = configured(name, lambda key: given(key, path, overrides)).config
+    config_class = configured(name, lambda key: given(key, path, overrides)).config
     if schema:
         import json
 
-        say(json.dumps(configfile.json_schema(kind), indent=2))
+        say(json.dumps(configfile.json_schema(config_class), indent=2))
     elif path or overrides:
-        say(configfile.to_yaml(configfile.load(kind, path, overrides)))
+        say(configfile.to_yaml(configfile.load(config_class, path, overrides)))
     else:
         with speaking():
-            say(configschema.template(kind))
+            say(configschema.template(config_class))

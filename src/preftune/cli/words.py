@@ -1,4 +1,4 @@
-"""The arguments of the commands that take settings: a method, a config file, `key=value` and `--key value`."""
+"""Parse the arguments of training commands: a method, a config file, and `key=value` or `--key value` overrides."""
 
 from __future__ import annotations
 
@@ -20,84 +20,102 @@ _OPEN = re.compile(r"--[A-Za-z_][\w.-]*", re.ASCII)
 
 
 def parse(words: Sequence[str]) -> tuple[str, Path | None, list[str]]:
-    """(method, config file, settings) from a command's arguments; without a METHOD, it is the config's `use`.
+    """Return the method, the config file and the overrides. Without a METHOD argument, the config's `use` is taken.
 
-    Raises UserError without a method, or with two methods or files.
+    Raises UserError if there is no method, or if there are two methods or two files.
     """
     words = [word.removeprefix("--config=") for word in joined(words)]
     overrides = [word for word in words if is_setting(word)]
-    rest = [word for word in words if not is_setting(word)]
-    configs = [
-        word for word in rest if word.endswith((".yaml", ".yml", ".json")) or (os.sep in word and not is_code(word))
-    ]
-    names = [word for word in rest if word not in configs]
+    positional = [word for word in words if not is_setting(word)]
+    configs = [word for word in positional if _is_config_path(word)]
+    names = [word for word in positional if word not in configs]
     if "=" in words:
         raise UserError("there are spaces around a `=`", fix="Write settings without them: key=value.")
-    if data := next((word for word in names if "." in word and not is_code(word)), None):
-        raise UserError(
-            t("{data} is neither a method nor a config file", data),
-            fix=t("If it is your data, write data={data}.", data),
-        )
-    for what, given in (
-        ("there are two config files: {first} and {second}", configs),
-        ("there are two methods: {first} and {second}", names),
-    ):
-        if len(given) > 1:
-            raise UserError(t(what, *given[:2]), fix="Give one. Settings are written key=value.")
+    _validate_positional(configs, names)
     path = Path(configs[0]) if configs else None
-    used = None
+    configured_name = None
     if path is not None:
         from preftune.config.file import peek
 
-        used = peek(path, "use")
-    used = next((word.partition("=")[2] for word in overrides if word.startswith(("use=", "--use="))), used)
-    name = names[0] if names else used
+        configured_name = peek(path, "use")
+    for word in overrides:
+        if word.startswith(("use=", "--use=")):
+            configured_name = word.partition("=")[2]
+            break
+    name = names[0] if names else configured_name
     if name is None:
-        fix = (
-            t("Give one (`preftune methods` lists them), or write `use: METHOD` in {path}.", path)
-            if path
-            else "Give one (`preftune methods` lists them)."
-        )
-        fix += t(" If it is a config of another tool: preftune convert {path}", path) if path else ""
-        raise UserError("the method is missing", where=str(path or ""), fix=fix)
-    if used is not None and name != used:
-        what = t("the config has `use: {used}`, but the command has {name}", used, name)
+        raise _build_missing_method_error(path)
+    if configured_name is not None and name != configured_name:
+        what = t("the config has `use: {used}`, but the command has {name}", configured_name, name)
         raise UserError(what, where=str(path), fix="Remove one of them.")
     return str(name), path, overrides
 
 
+def _is_config_path(word: str) -> bool:
+    return word.endswith((".yaml", ".yml", ".json")) or (os.sep in word and not is_code(word))
+
+
+def _validate_positional(configs: Sequence[str], names: Sequence[str]) -> None:
+    """Raise UserError for a data file in place of a method, and for more than one config file or method."""
+    for name in names:
+        if "." in name and not is_code(name):
+            raise UserError(
+                t("{data} is neither a method nor a config file", name),
+                fix=t("If it is your data, write data={data}.", name),
+            )
+    fix = "Give one. Settings are written key=value."
+    if len(configs) > 1:
+        raise UserError(t("there are two config files: {first} and {second}", *configs[:2]), fix=fix)
+    if len(names) > 1:
+        raise UserError(t("there are two methods: {first} and {second}", *names[:2]), fix=fix)
+
+
+def _build_missing_method_error(path: Path | None) -> UserError:
+    if path is None:
+        return UserError("the method is missing", where="", fix="Give one (`preftune methods` lists them).")
+    fix = t("Give one (`preftune methods` lists them), or write `use: METHOD` in {path}.", path)
+    fix += t(" If it is a config of another tool: preftune convert {path}", path)
+    return UserError("the method is missing", where=str(path), fix=fix)
+
+
 def resolve(words: Sequence[str], *, start: bool = False) -> tuple[str, RunConfig]:
-    """The method's name and the complete config from a command's arguments. With `start` its files must exist."""
+    """Return the method's name and the complete config. With `start`, the files that it names must exist."""
     from preftune.config.file import load
 
     name, path, overrides = parse(words)
     from preftune.methods import configured
 
-    return name, load(configured(name, lambda key: given(key, path, overrides)).config, path, overrides, files=start)
+    method = configured(name, lambda key: given(key, path, overrides))
+    return name, load(method.config, path, overrides, files=start)
 
 
 def given(setting: str, path: Path | None, overrides: Sequence[str]) -> str | None:
-    """What the arguments, or else the file, say of a setting, before it is known which settings there are."""
+    """Return a setting's raw value from the last override, or else the file, before the config class is known."""
     from preftune.config.file import peek
 
-    said = [value for word in overrides for key, _, value in [word.partition("=")] if key.removeprefix("--") == setting]
-    return said[-1] if said else peek(path, setting) if path else None
+    for word in reversed(overrides):
+        key, _, value = word.partition("=")
+        if key.removeprefix("--") == setting:
+            return value
+    return peek(path, setting) if path else None
 
 
 def settings(words: Sequence[str]) -> list[str]:
-    """The arguments of a command that takes settings alone. Raises UserError for anything else."""
-    if wrong := [word for word in joined(words) if not is_setting(word)]:
-        fix = (
-            t("If it is your data, write data={data}.", wrong[0])
-            if "." in wrong[0]
-            else "Write settings as key=value or --key value."
-        )
-        raise UserError(t("{word!r} is no setting", wrong[0]), fix=fix)
-    return joined(words)
+    """Return the arguments of a command that takes only settings. Raises UserError for any other argument."""
+    overrides = joined(words)
+    for word in overrides:
+        if is_setting(word):
+            continue
+        if "." in word:
+            fix = t("If it is your data, write data={data}.", word)
+        else:
+            fix = "Write settings as key=value or --key value."
+        raise UserError(t("{word!r} is no setting", word), fix=fix)
+    return overrides
 
 
 def joined(words: Sequence[str]) -> list[str]:
-    """The arguments with `--key value` as one word, `--key=value`. A `--key` without a value means true."""
+    """Join each `--key value` into one argument, `--key=value`. A `--key` without a value means true."""
     result: list[str] = []
     for word in words:
         if result and _OPEN.fullmatch(result[-1]) and not word.startswith("--") and not SETTING.match(word):
@@ -105,16 +123,17 @@ def joined(words: Sequence[str]) -> list[str]:
         else:
             result.append(word)
     if all(map(is_setting, result)) and not any(word.startswith(("use=", "--use=")) for word in result):
-        # `--gradient_checkpointing dpo`: the last word is the method
-        for place, (flag, equals, value) in enumerate(word.partition("=") for word in result):
+        # In `--gradient_checkpointing dpo`, the last word is the method and not the flag's value.
+        for index, word in enumerate(result):
+            flag, equals, value = word.partition("=")
             if equals and flag in words and _names_a_job(value):
-                result[place : place + 1] = [flag, value]
+                result[index : index + 1] = [flag, value]
                 break
     return result
 
 
 def is_setting(word: str) -> bool:
-    """Whether an argument is a setting, and not a method or a config file."""
+    """Return whether an argument is a setting, rather than a method or a config file."""
     return bool(SETTING.match(word) or _OPEN.fullmatch(word))
 
 
