@@ -41,6 +41,7 @@ nav:
   - Reference:
       - reference/README.md
       - reference/settings.md
+      - reference/api.md
       - reference/formats.md
       - reference/methods.md
       - reference/online-methods.md

@@ -1,4 +1,4 @@
-"""Commands name a model that does not exist, data that a method cannot use, and a file of another command before PyTorch is loaded."""
+"""Commands report a missing model, unusable data or another command's file before PyTorch is imported."""
 
 from __future__ import annotations
 

@@ -90,7 +90,7 @@ def test_several_models_answer_side_by_side_and_each_remembers_its_own_answers(
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 def test_what_is_shown_piece_by_piece_is_the_answer(temperature: float) -> None:
-    """Bytes of the tiny vocabulary make letters of several tokens now and then: half of one is never shown."""
+    """With a byte-level vocabulary, a character can span several tokens. Streaming never prints a partial one."""
     model, tokenizer = LanguageModel(tiny.model(scale=2.0)), ChatTokenizer(tiny.tokenizer())
     pieces: list[str] = []
     turns = (Message("user", "Say it."),)

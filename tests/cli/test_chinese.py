@@ -1,4 +1,4 @@
-"""Commands speak Chinese where the terminal does, and nothing else changes."""
+"""Commands print Chinese in a Chinese locale, and otherwise behave the same."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_help_is_translated() -> None:
-    """Names such as DPO have no other."""
+    """Names such as DPO are not translated."""
     assert [
         text for text in helps() if not CHINESE.search(said := spoken(text)) and re.search("[a-z] [a-z]", said)
     ] == []

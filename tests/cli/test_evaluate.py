@@ -1,4 +1,4 @@
-"""`preftune evaluate` on tiny models: figures against plain transformers, every record counted, mistakes in one line."""
+"""`preftune evaluate` on tiny models: metrics match plain transformers, every record is counted, errors take one line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command line: words told apart, exit codes, one line for what a user can mend. The commands' own work is tested with their rooms."""
+"""The command line: argument parsing, exit codes and one-line errors. What the commands do is tested with their packages."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def _one_method(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Put a function in place of a module's, and return the list of the calls it gets."""
+    """Replace a module's function by a fake, and return the list of its calls."""
 
     def install(module: str, name: str, result: Any) -> list[tuple[Any, ...]]:
         calls: list[tuple[Any, ...]] = []

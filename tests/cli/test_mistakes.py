@@ -1,4 +1,4 @@
-"""What people type wrongly gets one line with the way out, before PyTorch is loaded."""
+"""Common typing mistakes get a one-line error with a fix, before PyTorch is imported."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_a_group_of_commands_alone_shows_its_help(group: str, capfd: pytest.Capt
     assert f"preftune {group}" in shown.out + shown.err and "preftune: " not in shown.err
 
 
-# ---- a row that the model's chat template refuses ends no command
+# ---- a row that the model's chat template rejects does not abort a command
 
 
 @pytest.fixture

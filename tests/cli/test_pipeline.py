@@ -1,4 +1,4 @@
-"""`preftune run`: stages are wired, skipped when finished, continued when interrupted, and made anew when something changed."""
+"""`preftune run`: stages are wired, skipped when finished, resumed when interrupted, and rerun when an input changed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 
 
 class Commands:
-    """Notes the commands, makes what they would make, and fails where it is told to."""
+    """A fake runner that records the commands, creates their outputs, and fails on request."""
 
     def __init__(self, fails: str = "") -> None:
         self.ran: list[str] = []

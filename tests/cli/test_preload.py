@@ -1,4 +1,4 @@
-"""The allocator under heavy commands: loaded once, with every word of the command kept, and never where it was not asked for."""
+"""Preloading mimalloc: heavy commands restart once with all their arguments, and other commands never do."""
 
 from __future__ import annotations
 

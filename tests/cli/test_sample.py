@@ -1,4 +1,4 @@
-"""`preftune sample` as a person runs it: records out, killed and resumed, mistakes in one line."""
+"""`preftune sample` end to end: its records, resuming after a kill, and one-line errors."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def words(model: Path, prompts: Path, output: Path, *more: str) -> list[str]:
 
 
 def assert_same_records(ours: Path, theirs: Path) -> None:
-    """Log-probabilities may differ in their last digits: beside fewer responses, products round differently on some processors."""
+    """Log-probabilities may differ in their last digits: in a smaller batch, matrix products round differently on some processors."""
     read = lambda path: [json.loads(line) for line in path.read_text().splitlines()]
     rows, expected = read(ours), read(theirs)
     for row, other in zip(rows, expected, strict=True):
@@ -125,7 +125,7 @@ def test_a_second_command_on_the_same_output_is_refused_at_once(
     first = processes.start_command(*slow)
     try:
         partial = tmp_path / "out.jsonl.partial"
-        wait(lambda: partial.exists() and partial.read_bytes())  # who writes has the lock
+        wait(lambda: partial.exists() and partial.read_bytes())  # the writer holds the lock
         assert first.pid is not None
         os.kill(first.pid, signal.SIGSTOP)  # it must not end before the second has looked
         assert first.is_alive() and run(slow) == 2
@@ -141,7 +141,7 @@ TALK = f"{Path(__file__).parents[1]}/training/online/talk.py"
 def test_with_an_environment_a_record_is_a_conversation_that_can_be_learned(
     model: Path, prompts: Path, tmp_path: Path
 ) -> None:
-    """What the environment said is in the prompts, its rewards are scores, and a killed command ends with the same records."""
+    """The environment's turns are in the prompts, its rewards are scores, and a killed command ends with the same records."""
     whole, out = tmp_path / "whole.jsonl", tmp_path / "out.jsonl"
     more = ("--environment", f"{TALK}:Greets", "--max-turns", "2")
     assert run(words(model, prompts, whole, *more)) == 0

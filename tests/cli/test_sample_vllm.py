@@ -1,4 +1,4 @@
-"""`preftune sample --engine vllm` and rounds with it, beside a stand-in server that computes with the model's own weights."""
+"""`preftune sample --engine vllm` and rounds with it, against a fake server that runs the real weights."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.waiting import wait
 
 
 class Server(Fake):
-    """Serves a small model's weights, and those of another folder when it is told to."""
+    """Serves a small model's weights, and reloads them from another folder on request."""
 
     def __init__(self, model: Path) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""`preftune sweep`: a run for each combination of settings, resumable, and an honest word about which is best."""
+"""`preftune sweep`: a run for each combination of settings, resumable, and a ranking that reports its uncertainty."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def said(folder: Path) -> dict[str, str]:
-    """What the model says of each picture."""
+    """The model's answer for each image."""
     source = locate(str(folder / "model"))
     policy, tokenizer = open_policy(source, compute=compute_dtype("auto", CPU)), load_tokenizer(source)
     asked = lambda colour: [Message("user", f"<image>{ASK}", {"images": [str(folder / f"{colour}.png")]})]

@@ -1,4 +1,4 @@
-"""`preftune compare`: same prompts for every model, judges of each kind, stopped and continued, and the page as a browser reads it."""
+"""`preftune compare`: same prompts for every model, each kind of judge, resuming, and the HTML page."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def test_answers_from_an_api_are_paid_for_once(tmp_path: Path, judged_by: Callab
 
 
 def test_thoughts_do_not_make_an_answer_longer(tmp_path: Path, judged_by: Callable[[Chooser], None]) -> None:
-    """The judge does not see them, so that they say nothing about its taste for length."""
+    """The judge does not see the reasoning, so it must not count towards its length bias."""
     thoughtful = answered(tmp_path / "a.jsonl", lambda n: f"<think>{'hm ' * 50}</think>*")
     judged_by(Chooser())
     result = preftune.compare(
@@ -238,7 +238,7 @@ def test_mistakes_are_found_before_any_model_answers(tmp_path: Path) -> None:
 
 
 def test_an_empty_answer_loses(tmp_path: Path) -> None:
-    """Also one that is only a thought, and one that the token limit cut before its first word. A reward model would score them all."""
+    """This includes an answer that is only reasoning, and one truncated before its first word. A reward model would score them all."""
     reward = tiny.save(tmp_path / "reward")
     AutoModelForSequenceClassification.from_config(AutoConfig.from_pretrained(reward, num_labels=1)).save_pretrained(
         reward
@@ -256,7 +256,7 @@ def test_an_empty_answer_loses(tmp_path: Path) -> None:
 def test_a_model_behind_an_api_is_compared_on_what_it_answered(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """An answer that its provider filtered is none of the model's; one that the token limit cut is, and is marked."""
+    """An answer that the provider filtered is dropped; a truncated one is kept and marked."""
     says = {
         "question 1": completion("", "content_filter"),
         "question 2": completion("a b", "length"),

@@ -1,4 +1,4 @@
-"""`import preftune` in a notebook or a script: data from memory, runs that continue, the same errors as the commands, and its pages."""
+"""`import preftune` in a notebook or a script: data from memory, resumable runs, the same errors as the commands, and the docs' examples."""
 
 from __future__ import annotations
 

@@ -1,15 +1,16 @@
-"""Data from anywhere: files, lists of dicts, pandas frames, `datasets`, and records that another function returned."""
+"""`preftune.read` and `Records`: load data from files, the Hub, lists of dicts, pandas frames or `datasets`."""
 
 from __future__ import annotations
 
 import html
 import json
+import tempfile
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from preftune.data import formats
 from preftune.data.formats.file_rows import SourceRow, as_row
@@ -20,8 +21,11 @@ from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.language import t
 
+if TYPE_CHECKING:
+    import datasets
+
 Data = str | Path | Iterable[Any]
-"""A file, a folder, a Hub id or a list of them; or rows: a list of dicts, a pandas frame, a `datasets.Dataset`, or `Records`."""
+"""A file, a folder, a Hub id or a list of them; or rows: dicts, a pandas frame, a `datasets.Dataset`, `Records`."""
 
 _SHOWN = 5
 _LONGEST = 300
@@ -29,15 +33,15 @@ _LONGEST = 300
 
 @dataclass(frozen=True, repr=False)
 class Records(Sequence[Example]):
-    """Prompts with their responses. It works like a list of `Example`, and every function takes it as data."""
+    """Prompts with their responses: a sequence of `Example`. Every function accepts it as data."""
 
     examples: tuple[Example, ...]
     format: str = "preftune"
-    """The format that the rows had."""
+    """The format of the source rows."""
     dropped: tuple[formats.Dropped, ...] = ()
-    """Rows that could not be used, each with its place and the reason."""
+    """Rows that could not be used, each with its location and the reason."""
     columns: tuple[str, ...] = ()
-    """What became of the columns, in words."""
+    """Lines that describe how the source's columns were interpreted."""
 
     def __len__(self) -> int:
         return len(self.examples)
@@ -50,7 +54,7 @@ class Records(Sequence[Example]):
         return Records(self.examples[index], self.format) if isinstance(index, slice) else self.examples[index]
 
     def rows(self) -> list[dict[str, Any]]:
-        """One dict for each response, for `pandas.DataFrame`: its prompt, text, score, rank and label."""
+        """Return one dict per response, for `pandas.DataFrame`: its prompt, text, score, rank and label."""
         return [
             {"prompt": _text(example.prompt), "response": r.text, "score": r.score, "rank": r.rank, "label": r.label}
             for example in self.examples
@@ -58,24 +62,54 @@ class Records(Sequence[Example]):
         ]
 
     def save(self, path: str | Path, format: str = "preftune", *, unpaired: bool = False) -> Path:
-        """Write the records to a .jsonl or .json file, also with .gz. `format` is one of those of `preftune data convert --to`.
+        """Write the records to a .jsonl or .json file, optionally with .gz. Warns about what the format cannot hold.
 
-        `unpaired` writes single responses with their labels instead of pairs. Warns about what the format cannot hold.
+        format: A target of `preftune data convert`, such as "trl".
+        unpaired: Write single responses with their labels (KTO) instead of pairs.
         """
+        return self._export(path, format, unpaired)
+
+    def to_dataset(self, format: str = "preftune", *, unpaired: bool = False) -> datasets.Dataset:
+        """Convert the records to a `datasets.Dataset`, with the rows that `save` would write.
+
+        The default format has one row per record, with all its fields. "trl" has the columns that TRL's trainers read,
+        such as `prompt`, `chosen` and `rejected`.
+        """
+        import datasets
+
+        with tempfile.TemporaryDirectory() as folder:
+            file = self._export(Path(folder) / "records.jsonl", format, unpaired)
+            with file.open("rb") as lines:
+                rows = [json.loads(line) for line in lines]
+        # Rows omit fields with default values, and `Dataset.from_list` would keep only the first row's columns.
+        columns = {}
+        for name in dict.fromkeys(chain.from_iterable(rows)):
+            columns[name] = [row.get(name) for row in rows]
+        try:
+            return datasets.Dataset.from_dict(columns)
+        except (TypeError, ValueError) as error:  # the base classes of pyarrow's conversion errors
+            raise UserError(
+                t("a column has values of different types: {error}", error),
+                where="to_dataset",
+                fix='If some prompts are strings and others conversations, use format="trl-messages".',
+            ) from error
+
+    def _export(self, path: str | Path, format: str, unpaired: bool) -> Path:
         written = formats.write(self.examples, path, format, unpaired=unpaired)
         for line in (*written.losses(), *written.notices):
-            warnings.warn(line.strip(), stacklevel=2)
+            warnings.warn(line.strip(), stacklevel=3)
         return Path(written.path)
 
     def __repr__(self) -> str:
+        responses = sum(len(example.responses) for example in self.examples)
         dropped = f", {len(self.dropped)} rows dropped" if self.dropped else ""
-        return f"<{len(self)} records with {sum(len(example.responses) for example in self.examples)} responses{dropped}>"
+        return f"<{len(self)} records with {responses} responses{dropped}>"
 
     def _repr_html_(self) -> str:
-        rows = "".join(
-            f"<tr><td{_STYLE}>{_cut(_text(example.prompt))}</td><td{_STYLE}>{'<hr>'.join(map(_judged, example.responses))}</td></tr>"
-            for example in self.examples[:_SHOWN]
-        )
+        rows = ""
+        for example in self.examples[:_SHOWN]:
+            responses = "<hr>".join(map(_judged, example.responses))
+            rows += f"<tr><td{_STYLE}>{_cut(_text(example.prompt))}</td><td{_STYLE}>{responses}</td></tr>"
         return f"<p>{html.escape(repr(self)[1:-1])}</p><table><tr><th>prompt</th><th>responses</th></tr>{rows}</table>"
 
 
@@ -83,16 +117,24 @@ _STYLE = ' style="text-align: left; vertical-align: top; white-space: pre-wrap"'
 
 
 def _judged(response: Any) -> str:
-    known = [f"{name} {getattr(response, name)}" for name in ("rank", "score", "label") if getattr(response, name) is not None]
-    return (f"<b>{html.escape(', '.join(known))}</b> " if known else "") + _cut(response.text)
+    """Render a response as HTML, preceded by its rank, score and label."""
+    values = {"rank": response.rank, "score": response.score, "label": response.label}
+    annotations = [f"{name} {value}" for name, value in values.items() if value is not None]
+    if not annotations:
+        return _cut(response.text)
+    return f"<b>{html.escape(', '.join(annotations))}</b> {_cut(response.text)}"
 
 
 def _cut(text: str) -> str:
-    return html.escape(text if len(text) <= _LONGEST else f"{text[:_LONGEST]} ...")
+    if len(text) > _LONGEST:
+        text = f"{text[:_LONGEST]} ..."
+    return html.escape(text)
 
 
 def _text(prompt: Any) -> str:
-    return prompt if isinstance(prompt, str) else "\n".join(f"{turn.role}: {turn.content}" for turn in prompt)
+    if isinstance(prompt, str):
+        return prompt
+    return "\n".join(f"{turn.role}: {turn.content}" for turn in prompt)
 
 
 def read(
@@ -105,48 +147,61 @@ def read(
     limit: int | None = None,
     facts: str | Path | None = None,
 ) -> Records:
-    """Read records in any known format, as `preftune train` does.
+    """Read records in any supported format, as `preftune train` does.
 
-    `columns` names the columns if they are unknown: `{"prompt": "question", "chosen": "good"}`. `prompts=True` reads only the prompts, each
-    one once. At most `limit` rows are read. `on_error` says what happens to rows that cannot be used: "auto" drops them if they are at most
-    1%, "stop" allows none, "skip" drops all. `facts` is a folder with documents, or one of them: what they say about a question stands
-    before it, in the system turn. Raises UserError with the place and the reason.
+    prompts: Read only the prompts, without duplicates.
+    columns: Maps columns that are not recognized: `{"prompt": "question", "chosen": "good"}`.
+    on_error: What to do with unusable rows: "auto" drops them if they are at most 1%, "stop" allows none, and "skip"
+      drops all.
+    limit: Read at most this many rows.
+    facts: A folder of documents, or one document. Passages retrieved for a prompt are added to its system turn (RAG).
+
+    Raises UserError with the location and the reason.
     """
-    reading: dict[str, Any] = {"format": format, "columns": columns, "on_error": on_error, "limit": limit, "facts": facts}
-    records = dataset(data, prompts=prompts, images=True, **reading)
+    records = dataset(
+        data, prompts=prompts, images=True, format=format, columns=columns, on_error=on_error, limit=limit, facts=facts
+    )
     for question in records.account.questions:
         warnings.warn(question, stacklevel=2)
     return Records(records.examples, records.format, records.dropped, tuple(records.account.lines()))
 
 
 def dataset(data: Data, *, prompts: bool = False, **options: Any) -> formats.Dataset:
-    """The data set of any data; `options` as for `formats.read`."""
+    """Read files or rows in memory into a `formats.Dataset`. `options` are those of `formats.read`."""
     rows = rows_of(data)
     source: Any = paths_of(data) if rows is None else _source(rows)
     return formats.read(source, prompts=prompts, **options)
 
 
 def paths_of(data: Data) -> list[str]:
-    """Data on disk or on the Hub as a list of names."""
-    return [str(data)] if isinstance(data, str | Path) else [str(path) for path in data]
+    """Return the paths or Hub ids in `data` as a list of strings."""
+    if isinstance(data, str | Path):
+        return [str(data)]
+    return [str(path) for path in data]
 
 
 def rows_of(data: Data) -> list[Any] | None:
-    """The rows of data in memory, as JSON data; None if `data` names files or data sets. Raises UserError for anything else."""
+    """Return rows in memory as JSON data; None if `data` names files or datasets. Raises UserError for other types."""
     if isinstance(data, str | Path):
         return None
     if isinstance(data, Mapping):
         splits = ", ".join(map(str, islice(data, 5)))
         raise UserError(
-            t("data is a mapping with {splits}, not rows", splits), where="data", fix="Choose a split, or give a list of dicts."
+            t("data is a mapping with {splits}, not rows", splits),
+            where="data",
+            fix="Choose a split, or give a list of dicts.",
         )
-    for method, arguments in (("to_dicts", ()), ("to_pylist", ()), ("to_dict", ("records",))):  # polars, pyarrow, pandas
-        if hasattr(data, method) and (method != "to_dict" or hasattr(data, "iloc")):
-            data = getattr(data, method)(*arguments)
-            break
+    if hasattr(data, "to_dicts"):  # polars
+        data = data.to_dicts()
+    elif hasattr(data, "to_pylist"):  # pyarrow
+        data = data.to_pylist()
+    elif hasattr(data, "to_dict") and hasattr(data, "iloc"):  # pandas
+        data = data.to_dict("records")
     if not isinstance(data, Iterable):
         raise UserError(
-            t("data is a {kind}", type(data).__name__), where="data", fix="Give a file, a list of dicts, a pandas frame or a data set."
+            t("data is a {kind}", type(data).__name__),
+            where="data",
+            fix="Give a file, a list of dicts, a pandas frame or a data set.",
         )
     rows = list(data)
     if rows and all(isinstance(row, str | Path) for row in rows):
@@ -155,18 +210,27 @@ def rows_of(data: Data) -> list[Any] | None:
 
 
 def lines_of(rows: Iterable[Any]) -> Iterator[bytes]:
-    """The rows as JSON lines."""
+    """Encode the rows as JSON lines."""
     return (json.dumps(row, ensure_ascii=False, default=str).encode("utf-8", "replace") + b"\n" for row in rows)
 
 
 def _source(rows: list[Any]) -> DataSource:
-    """Rows in memory as `formats.read` takes them; a message names the row by its number, from 1."""
-    return DataSource("data", lambda: (SourceRow(f"row {n}", as_row(row)) for n, row in enumerate(rows, 1)), lambda: lines_of(rows))
+    """Wrap rows in memory as a source for `formats.read`. Error messages number the rows from 1."""
+
+    def iter_rows() -> Iterator[SourceRow]:
+        for number, row in enumerate(rows, 1):
+            yield SourceRow(f"row {number}", as_row(row))
+
+    return DataSource("data", iter_rows, lambda: lines_of(rows))
 
 
 def _plain(value: Any) -> Any:
-    """A value from pandas, NumPy or `datasets` as JSON data. What is missing becomes None, a date text, an image a `data:` address."""
-    if (image := portable(value)) is not None:
+    """Convert a value from pandas, NumPy or `datasets` to JSON data.
+
+    A missing value becomes None, a date a string, and an image a `data:` URL.
+    """
+    image = portable(value)
+    if image is not None:
         return image
     if isinstance(value, Mapping):
         return {str(name): _plain(item) for name, item in value.items()}
