@@ -83,25 +83,25 @@ _SIGNATURE_WIDTH = 100
 
 def configuration_page() -> str:
     """Render docs/reference/settings.md: every setting once, and all commands."""
-    shown = _Shown()
-    parts = [_INTRODUCTION, "## All runs\n\n" + _table(shown.new(keys(RunConfig)))]
-    sampling_rows = {*map(_bare, keys(RoundsConfig))} & {*map(_bare, keys(OnlineConfig))}
-    rows = shown.new(row for row in keys(OnlineConfig) if _bare(row) in sampling_rows)
-    parts.append("## Methods that sample\n\n" + _SAMPLING + _table(rows))
+    shown = _ShownSettings()
+    parts = [_INTRODUCTION, "## All runs\n\n" + _render_table(shown.new(keys(RunConfig)))]
+    sampling_rows = {*map(_strip_row, keys(RoundsConfig))} & {*map(_strip_row, keys(OnlineConfig))}
+    rows = shown.new(row for row in keys(OnlineConfig) if _strip_row(row) in sampling_rows)
+    parts.append("## Methods that sample\n\n" + _SAMPLING + _render_table(rows))
     for config in dict.fromkeys(method.config_base for method in METHODS.values()):
-        methods = {name: method for name, method in METHODS.items() if _listed_under(method) is config}
+        methods = {name: method for name, method in METHODS.items() if _get_section_class(method) is config}
         rows = shown.new(row for row in keys(config) if row.key.partition(".")[0] not in RunConfig.model_fields)
         tables = []
         if rows:
-            tables.append(_table(rows))
+            tables.append(_render_table(rows))
         if methods:
-            tables.append(_table_of_methods(methods))
+            tables.append(_render_method_settings(methods))
         parts.append(f"## {config.title}\n\n" + "\n".join(tables))
     parts.append("## Commands\n\n" + "\n".join(f"- `preftune {name}`: {help}" for name, help in commands()) + "\n")
     return "\n".join(parts)
 
 
-def _listed_under(method: Method) -> type[RunConfig]:
+def _get_section_class(method: Method) -> type[RunConfig]:
     """Return the config class whose section lists the method's settings. All online methods share one."""
     return OnlineConfig if issubclass(method.config_base, OnlineConfig) else method.config_base
 
@@ -134,24 +134,24 @@ def method_facts(name: str) -> str:
     elif method.reference(method.options()):
         items.append("Uses a reference model.")
     if method.loss is not None:
-        pair = method.loss.select_responses(_pair(), method.options())
+        pair = method.loss.select_responses(_make_example_pair(), method.options())
         first_loss = method.loss.first_loss([pair], method.options()) if isinstance(pair, TokenizedRecord) else None
         if first_loss is not None:
             items.append(f"First loss with pairs: {first_loss:.6f}, if the starting model is the reference.")
         metric, direction = method.loss.best_metric
         best = "lowest" if direction == "min" else "highest"
         items.append(f"The best checkpoint is the one with the {best} held-out `{metric}`.")
-    if defaults := _defaults(method):
+    if defaults := _format_overridden_defaults(method):
         items.append(f"Defaults: {defaults}.")
     if method.paper:
         items.append(f"Paper: {paper_link(method.paper)}.")
     if method.aliases:
         aliases = ", ".join(f"`{alias}`" for alias in method.aliases)
         items.append(f"Other names: {aliases}.")
-    return "\n".join([f"{_sentence(method.summary)} {method.when}\n", *(f"- {item}" for item in items)]) + "\n"
+    return "\n".join([f"{_as_sentence(method.summary)} {method.when}\n", *(f"- {item}" for item in items)]) + "\n"
 
 
-def _pair() -> TokenizedRecord:
+def _make_example_pair() -> TokenizedRecord:
     """Return a record with two responses, of which the first is preferred."""
     token = np.zeros(1, dtype=np.int64)
     return TokenizedRecord(
@@ -187,12 +187,12 @@ def commands() -> Iterator[tuple[str, str]]:
                 groups.append((f"{name} ", command))
 
 
-def _bare(row: SettingRow) -> SettingRow:
+def _strip_row(row: SettingRow) -> SettingRow:
     """Return the row with only the fields that the page shows, so that equal settings compare equal."""
     return replace(row, section=None)
 
 
-class _Shown:
+class _ShownSettings:
     """Tracks the settings that are already on the page."""
 
     def __init__(self) -> None:
@@ -202,7 +202,7 @@ class _Shown:
 
     def new(self, rows: Iterable[SettingRow]) -> list[SettingRow]:
         """Return the rows not shown yet. A section that repeats an earlier one becomes one row that refers to it."""
-        rows = [row for row in map(_bare, rows) if not row.key.startswith("method") and row not in self.rows]
+        rows = [row for row in map(_strip_row, rows) if not row.key.startswith("method") and row not in self.rows]
         self.rows |= {*rows}
         kept: list[SettingRow] = []
         repeated: tuple[str, ...] = ()
@@ -219,27 +219,27 @@ class _Shown:
         return kept
 
 
-def _table_of_methods(methods: Mapping[str, Method]) -> str:
+def _render_method_settings(methods: Mapping[str, Method]) -> str:
     """Render the settings in the `method` section: first the shared ones, then those of a single method."""
     users: dict[SettingRow, list[str]] = {}
     for name, method in methods.items():
         for row in keys(method.config):
             if row.key.startswith("method."):
-                users.setdefault(_bare(row), []).append(f"`{name}`")
+                users.setdefault(_strip_row(row), []).append(f"`{name}`")
     lines = ["| method | key | type | default | what it does |", "| --- | --- | --- | --- | --- |"]
     for row, names in sorted(users.items(), key=lambda item: len(item[1]) == 1):
         used_by = "all" if len(names) == len(methods) > 1 else ", ".join(names)
-        lines.append(f"| {used_by} {_cells(row)}")
+        lines.append(f"| {used_by} {_render_cells(row)}")
     return "\n".join(lines) + "\n"
 
 
-def _defaults(method: Method) -> str:
+def _format_overridden_defaults(method: Method) -> str:
     """List the general settings whose default the method overrides."""
-    changed = _dotted(method.defaults)
+    changed = _flatten_keys(method.defaults)
     return ", ".join(f"`{row.key}: {row.default}`" for row in keys(method.config) if row.key in changed)
 
 
-def _dotted(defaults: dict[str, Any]) -> set[str]:
+def _flatten_keys(defaults: dict[str, Any]) -> set[str]:
     """Return the keys of `defaults`, those in a section as `section.key`."""
     names: set[str] = set()
     for name, value in defaults.items():
@@ -250,21 +250,21 @@ def _dotted(defaults: dict[str, Any]) -> set[str]:
     return names
 
 
-def _table(rows: Iterable[SettingRow]) -> str:
-    lines = ["| key | type | default | what it does |", "| --- | --- | --- | --- |", *map(_cells, rows)]
+def _render_table(rows: Iterable[SettingRow]) -> str:
+    lines = ["| key | type | default | what it does |", "| --- | --- | --- | --- |", *map(_render_cells, rows)]
     return "\n".join(lines) + "\n"
 
 
-def _cells(row: SettingRow) -> str:
+def _render_cells(row: SettingRow) -> str:
     default = ""
     if row.required:
         default = "required"
     elif row.default:
         default = f"`{row.default}`"
-    return f"| `{row.key}` | {cell(row.holds)} | {default} | {cell(_sentence(row.doc))} |"
+    return f"| `{row.key}` | {cell(row.holds)} | {default} | {cell(_as_sentence(row.doc))} |"
 
 
-def _sentence(text: str) -> str:
+def _as_sentence(text: str) -> str:
     """Capitalize the text and end it with a full stop. A leading literal value, such as adamw_8bit, keeps its case."""
     if not re.match(r"\S*[_\d]|\S+ =", text):
         text = text[:1].upper() + text[1:]

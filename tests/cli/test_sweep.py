@@ -14,8 +14,9 @@ import pytest
 from rich.console import Console
 
 import preftune as module
+from preftune.cli.api.sweep import folder_name
 from preftune.cli.main import run as preftune
-from preftune.cli.sweep import Sweep, Trial, folder_name, split, sweep, trials
+from preftune.cli.sweep import Sweep, Trial, split, sweep, trials
 from preftune.errors import UserError
 from tests import tiny
 

@@ -176,9 +176,7 @@ def _teach(files: list[str], output: Path, eval_fraction: float | None, reading:
     from preftune.evaluation.outcomes import questions
 
     examples = _read(formats.read, files, **reading).examples
-    if eval_fraction:
-        examples = split(examples, eval_fraction)[0]
-    records = questions(examples)
+    records = questions(split(examples, eval_fraction)[0] if eval_fraction else examples)
     if not records:
         raise UserError("no record has two responses of which people prefer one", where=files[0])
     formats.write(records, output)

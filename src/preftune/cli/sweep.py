@@ -141,7 +141,7 @@ def gpus(configs: Sequence[RunConfig]) -> list[str]:
     return [str(index) for index in range(count)]
 
 
-def start(trial: Trial, gpu: str | None) -> subprocess.Popen[bytes]:
+def start_trial(trial: Trial, gpu: str | None) -> subprocess.Popen[bytes]:
     """Start the run's process. With a `gpu` it logs to `output.txt` in its folder, otherwise to the terminal."""
     command = [sys.executable, "-P", "-m", "preftune", *trial.words]
     if gpu is None:
@@ -158,7 +158,7 @@ class Sweep:
     """A scheduler that runs one trial at a time on each GPU."""
 
     console: Console
-    start: Callable[[Trial, str | None], Any] = start
+    start: Callable[[Trial, str | None], Any] = start_trial
     running: dict[str | None, tuple[Trial, Any]] = field(default_factory=dict)
     stopped: int = 0
     """The signal that stopped the sweep, or 0."""
@@ -222,7 +222,7 @@ class Sweep:
                 signal.signal(number, handler)
 
 
-def sweep(words: Sequence[str], console: Console, begin: Callable[[Trial, str | None], Any] = start) -> int:
+def sweep(words: Sequence[str], console: Console, begin: Callable[[Trial, str | None], Any] = start_trial) -> int:
     """Run or resume a sweep, and print which run is best. Return the exit code."""
     folder, planned = trials(words)
     devices = gpus([trial.config for trial in planned])

@@ -20,6 +20,7 @@ import preftune
 from docs import generate
 from preftune import extend
 from preftune.cli.api.in_memory import cache_loaded_models
+from preftune.training.learner import Learner
 from tests import tiny
 
 ROOT = Path(__file__).parents[3]
@@ -78,22 +79,20 @@ def test_an_interrupted_run_resumes_with_a_newly_loaded_model(monkeypatch: pytes
     def train(output: str) -> preftune.Run:
         return preftune.train("dpo", model=tiny.model(), tokenizer=tiny.tokenizer(), output=output, **SETTINGS)
 
-    from preftune.training.learner import Learner
-
     step = Learner.step
-    calls = []
+    steps = []
 
-    def interrupt_first_step(*arguments: Any, **options: Any) -> Any:
-        calls.append(None)
-        if len(calls) == 1:
-            os.kill(os.getpid(), signal.SIGINT)
-        return step(*arguments, **options)
+    def interrupt_second_step(learner: Learner, records: Any, index: int, *arguments: Any, **options: Any) -> Any:
+        steps.append(index)
+        if steps == [0, 1]:
+            signal.raise_signal(signal.SIGINT)
+        return step(learner, records, index, *arguments, **options)
 
-    monkeypatch.setattr(Learner, "step", interrupt_first_step)
+    monkeypatch.setattr(Learner, "step", interrupt_second_step)
     with pytest.raises(KeyboardInterrupt):
         train("resumed")
     resumed = train("resumed")
-    assert len(calls) == 2  # no step was repeated
+    assert steps == [0, 1, 1]  # only the interrupted step is repeated
     assert_same_weights(resumed.to_transformers()[0], copy_weights(train("whole").to_transformers()[0]))
 
 
@@ -153,7 +152,7 @@ def test_unusable_models_and_tokenizers_are_rejected() -> None:
 @pytest.mark.parametrize("method", ["dpo", "reward"])
 def test_to_transformers_gives_the_same_outputs_as_the_run(method: str, lora: dict[str, int] | None) -> None:
     run = preftune.train(method, model=tiny.model(), tokenizer=tiny.tokenizer(), output="run", lora=lora, **SETTINGS)
-    model, tokenizer = run.to_transformers()
+    model, _ = run.to_transformers()
     assert model.config._attn_implementation == "sdpa"
     policy = preftune.load_policy(tiny.save(Path("tiny")) if method == "reward" else run, precision="fp32")
     (example,) = preftune.read([{"prompt": "Say 1", "completion": "yes"}])

@@ -7,7 +7,7 @@ import json
 import tempfile
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import MISSING, dataclass, fields
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
@@ -17,7 +17,7 @@ from preftune.data.formats.file_rows import SourceRow, as_row
 from preftune.data.formats.files import DataSource
 from preftune.data.formats.own import own_row
 from preftune.data.images import portable
-from preftune.data.records import Example
+from preftune.data.records import Comparison, Example, Message, Response
 from preftune.errors import UserError
 from preftune.language import t
 
@@ -81,6 +81,8 @@ class Records(Sequence[Example]):
             file = self._export(Path(folder) / "records.jsonl", format, unpaired)
             with file.open("rb") as lines:
                 rows = [json.loads(line) for line in lines]
+        if format == "preftune":
+            _fill_nested_defaults(rows)
         # Rows omit fields with default values, and `Dataset.from_list` would keep only the first row's columns.
         columns = {}
         for name in dict.fromkeys(chain.from_iterable(rows)):
@@ -111,6 +113,22 @@ class Records(Sequence[Example]):
             responses = "<hr>".join(map(_judged, example.responses))
             rows += f"<tr><td{_STYLE}>{_cut(_text(example.prompt))}</td><td{_STYLE}>{responses}</td></tr>"
         return f"<p>{html.escape(repr(self)[1:-1])}</p><table><tr><th>prompt</th><th>responses</th></tr>{rows}</table>"
+
+
+def _fill_nested_defaults(rows: list[dict[str, Any]]) -> None:
+    """Write out defaults of nested fields that other rows have. Arrow would fill in None, which is invalid for most."""
+    for column, record_class in (("prompt", Message), ("responses", Response), ("comparisons", Comparison)):
+        items = []
+        for row in rows:
+            if isinstance(row.get(column), list):
+                items += row[column]
+        used = set(chain.from_iterable(items))
+        for field in fields(record_class):
+            if field.name not in used:
+                continue
+            default = field.default if field.default_factory is MISSING else field.default_factory()
+            for item in items:
+                item.setdefault(field.name, default)
 
 
 _STYLE = ' style="text-align: left; vertical-align: top; white-space: pre-wrap"'
