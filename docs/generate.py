@@ -103,7 +103,9 @@ def configuration_page() -> str:
 
 def _get_section_class(method: Method) -> type[RunConfig]:
     """Return the config class whose section lists the method's settings. All online methods share one."""
-    return OnlineConfig if issubclass(method.config_base, OnlineConfig) else method.config_base
+    if issubclass(method.config_base, OnlineConfig):
+        return OnlineConfig
+    return method.config_base
 
 
 def methods_index() -> str:
@@ -135,7 +137,9 @@ def method_facts(name: str) -> str:
         items.append("Uses a reference model.")
     if method.loss is not None:
         pair = method.loss.select_responses(_make_example_pair(), method.options())
-        first_loss = method.loss.first_loss([pair], method.options()) if isinstance(pair, TokenizedRecord) else None
+        first_loss = None
+        if isinstance(pair, TokenizedRecord):
+            first_loss = method.loss.first_loss([pair], method.options())
         if first_loss is not None:
             items.append(f"First loss with pairs: {first_loss:.6f}, if the starting model is the reference.")
         metric, direction = method.loss.best_metric

@@ -213,7 +213,11 @@ def _record(example: Example) -> Panel:
 
 
 def _title(index: int, response: Response) -> str:
-    scores = response.score if isinstance(response.score, Mapping) else {t("score"): response.score}
+    scores: Mapping[str, float | None]
+    if isinstance(response.score, Mapping):
+        scores = response.score
+    else:
+        scores = {t("score"): response.score}
     annotations = {t("rank"): response.rank, **scores, t("label"): response.label}
     details = listed(t("{name} {value}", name, value) for name, value in annotations.items() if value is not None)
     if not details:

@@ -84,7 +84,9 @@ def sentences(report: EvaluationReport) -> list[str]:
         "judge": t("judge"),
         "answers": t("its own answers"),
     }[report.kind]
-    reference = t(", compared with {reference}", report.request.reference) if report.request.reference else ""
+    reference = ""
+    if report.request.reference:
+        reference = t(", compared with {reference}", report.request.reference)
     prompts = len(set(map(prompt_key, data.examples)))
     lines = [
         *report.about_training,

@@ -34,7 +34,9 @@ def method_rows() -> Iterator[tuple[str, str, str, str, str]]:
 
 def paper_link(paper: str) -> str:
     """Return an arXiv id as a Markdown link, and any other citation unchanged."""
-    return f"[{paper}](https://arxiv.org/abs/{paper})" if _ARXIV.fullmatch(paper) else paper
+    if _ARXIV.fullmatch(paper):
+        return f"[{paper}](https://arxiv.org/abs/{paper})"
+    return paper
 
 
 def cell(text: str) -> str:

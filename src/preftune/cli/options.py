@@ -174,7 +174,10 @@ def _option(function: Callable[..., Any], parameter: Parameter, help_text: str |
     else:
         option_type = _resolve_option_type(function, parameter)
         # Naming the flag explicitly keeps typer from adding `--no-...`.
-        flags = [f"--{parameter.name.replace('_', '-')}"] if option_type is bool else []
+        if option_type is bool:
+            flags = [f"--{parameter.name.replace('_', '-')}"]
+        else:
+            flags = []
         option = typer.Option(*flags)
     option = copy(option)
     option.show_default = True

@@ -70,8 +70,12 @@ def revise(
                 fix="Raise --max-new-tokens, or choose another model.",
             )
         formats.write(revised, output)
-    dropped = t("; left out: {n}", len(records) - len(revised)) if len(revised) < len(records) else ""
-    incomplete = t("; answers that are not whole: {reasons}", reasons) if reasons else ""
+    dropped = ""
+    if len(revised) < len(records):
+        dropped = t("; left out: {n}", len(records) - len(revised))
+    incomplete = ""
+    if reasons:
+        incomplete = t("; answers that are not whole: {reasons}", reasons)
     template = "[bold]{output}[/bold]: {n} records, the last revision ranked first{dropped}{answers}"
     console.print(t(template, output, len(revised), dropped, incomplete), soft_wrap=True)
 
@@ -160,7 +164,9 @@ def label(
                 "the model answered none of the questions with (A) or (B)", where=model, fix="Change `comparison`."
             )
         formats.write(result.examples, output)
-    unclear = t(", {n} without a clear answer", result.unclear) if result.unclear else ""
+    unclear = ""
+    if result.unclear:
+        unclear = t(", {n} without a clear answer", result.unclear)
     orders = t("each pair was asked in one order only" if one_order else "both orders are averaged")
     bias = t("(A) was preferred in {share:.0%} of the answers; {orders}", result.prefers_first, orders)
     template = "[bold]{output}[/bold]: {pairs} pairs labelled{unclear}; {bias}"

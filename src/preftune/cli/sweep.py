@@ -226,7 +226,9 @@ def sweep(words: Sequence[str], console: Console, begin: Callable[[Trial, str | 
     """Run or resume a sweep, and print which run is best. Return the exit code."""
     folder, planned = trials(words)
     devices = gpus([trial.config for trial in planned])
-    gpus_used = t(", on {n} GPUs", len(devices)) if devices else ""
+    gpus_used = ""
+    if devices:
+        gpus_used = t(", on {n} GPUs", len(devices))
     console.print(t("{n} runs in {folder}", len(planned), folder) + gpus_used, soft_wrap=True, highlight=False)
     scheduler = Sweep(console, begin)
     failed = scheduler.run(planned, devices or [None])

@@ -63,7 +63,9 @@ def before_and_after(
         given = None if prompts is None else dataset(prompts, prompts=True, **read_options).examples
         candidates = split.questions(given)
         if not candidates:
-            what = "the run held out no prompts" if given is None else "the model was trained on all of these prompts"
+            what = "the model was trained on all of these prompts"
+            if given is None:
+                what = "the run held out no prompts"
             raise UserError(what, where=str(run), fix="Give --prompts with questions that it was not trained on.")
         leaning = _leaning(split)
         left_out = 0 if given is None else len(given) - len(candidates)

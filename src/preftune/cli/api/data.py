@@ -51,7 +51,9 @@ class Records(Sequence[Example]):
     @overload
     def __getitem__(self, index: slice) -> Records: ...
     def __getitem__(self, index: int | slice) -> Example | Records:
-        return Records(self.examples[index], self.format) if isinstance(index, slice) else self.examples[index]
+        if isinstance(index, slice):
+            return Records(self.examples[index], self.format)
+        return self.examples[index]
 
     def rows(self) -> list[dict[str, Any]]:
         """Return one dict per response, for `pandas.DataFrame`: its prompt, text, score, rank and label."""
@@ -126,7 +128,10 @@ def _fill_nested_defaults(rows: list[dict[str, Any]]) -> None:
         for field in fields(record_class):
             if field.name not in used:
                 continue
-            default = field.default if field.default_factory is MISSING else field.default_factory()
+            if field.default_factory is MISSING:
+                default = field.default
+            else:
+                default = field.default_factory()
             for item in items:
                 item.setdefault(field.name, default)
 

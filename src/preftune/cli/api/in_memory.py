@@ -86,7 +86,7 @@ def _copy_tokenizer(tokenizer: Any) -> Any:
             fix="Load it with AutoTokenizer.from_pretrained.",
         )
     clone = copy.deepcopy(tokenizer)
-    text_tokenizer = getattr(clone, "tokenizer", clone) if isinstance(clone, ProcessorMixin) else clone
+    text_tokenizer = getattr(clone, "tokenizer", clone)  # a multimodal processor wraps its tokenizer
     backend = getattr(text_tokenizer, "backend_tokenizer", None)
     if backend is not None:
         backend.no_padding()
@@ -158,7 +158,10 @@ def load_transformers_model(folder: Path) -> tuple[PreTrainedModel, PreTrainedTo
         with load.quiet():
             model = model_class.from_pretrained(source.path, **source.options)
     else:
-        model = load.load_classifier(source) if is_reward_model else load.load_causal_lm(source)
+        if is_reward_model:
+            model = load.load_classifier(source)
+        else:
+            model = load.load_causal_lm(source)
         # Preftune's attention expects packed sequences.
         model.set_attn_implementation("sdpa" if model._supports_sdpa else "eager")
     return model, load.read_tokenizer(source)

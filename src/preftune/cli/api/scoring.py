@@ -57,7 +57,11 @@ def score(
             formats.write(scored, path)
     total = sum(len(example.responses) for example in scored)
     failed = without_score(scored, attribute)
-    failures = t(", {n} could not be scored", failed) if failed else ""
-    reasons = t("; replies without a score: {unscored}", judge.opened.unscored) if judge.opened.unscored else ""
+    failures = ""
+    if failed:
+        failures = t(", {n} could not be scored", failed)
+    reasons = ""
+    if judge.opened.unscored:
+        reasons = t("; replies without a score: {unscored}", judge.opened.unscored)
     console.print(t("{total} responses scored{rest}{why}", total - failed, failures, reasons), soft_wrap=True)
     return Records(tuple(scored))

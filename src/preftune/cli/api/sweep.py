@@ -51,7 +51,9 @@ class Sweep:
         return rows
 
     def __repr__(self) -> str:
-        return self.ranking.sentence() if self.ranking else f"<{len(self.runs)} runs that cannot be compared>"
+        if self.ranking:
+            return self.ranking.sentence()
+        return f"<{len(self.runs)} runs that cannot be compared>"
 
     def _repr_html_(self) -> str:
         from preftune.evaluation.reports.compare import chart_of, read_runs
