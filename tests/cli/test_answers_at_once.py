@@ -1,4 +1,4 @@
-"""Commands name a model that does not exist, data that a method cannot use, and a file of another command before PyTorch is loaded."""
+"""Commands report a missing model, unusable data or another command's file before PyTorch is imported."""
 
 from __future__ import annotations
 
@@ -44,9 +44,7 @@ def test_one_line_says_what_is_missing(words: str, capfd: pytest.CaptureFixture[
 
 
 def test_pytorch_is_not_loaded_for_it(folder: Path) -> None:
-    code = (
-        f"import sys\nfrom preftune.cli.main import run\nfor words in {list(MISTAKES)!r}: run(words.split())\nprint('torch' in sys.modules)"
-    )
+    code = f"import sys\nfrom preftune.cli.main import run\nfor words in {list(MISTAKES)!r}: run(words.split())\nprint('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=folder)
     assert done.stdout.splitlines()[-1] == "False", done.stderr
 

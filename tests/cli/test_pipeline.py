@@ -1,4 +1,4 @@
-"""`preftune run`: stages are wired, skipped when finished, continued when interrupted, and made anew when something changed."""
+"""`preftune run`: stages are wired, skipped when finished, resumed when interrupted, and rerun when an input changed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 
 
 class Commands:
-    """Notes the commands, makes what they would make, and fails where it is told to."""
+    """A fake runner that records the commands, creates their outputs, and fails on request."""
 
     def __init__(self, fails: str = "") -> None:
         self.ran: list[str] = []
@@ -33,7 +33,10 @@ class Commands:
 
 
 def pipeline(tmp_path: Path, **lr: float) -> PipelineConfig:
-    stages = {"sft": {"model": "m", "lr": lr.get("sft", 1)}, "dpo": {"model": "stage:sft", "lr": lr.get("dpo", 1), "data": f"{tmp_path}/d"}}
+    stages = {
+        "sft": {"model": "m", "lr": lr.get("sft", 1)},
+        "dpo": {"model": "stage:sft", "lr": lr.get("dpo", 1), "data": f"{tmp_path}/d"},
+    }
     return PipelineConfig.model_validate(
         {"output": f"{tmp_path}/out", "stages": {**stages, "score": "preftune score stage:dpo stage:score/x"}}
     )
@@ -89,7 +92,13 @@ def test_every_stage_of_a_recipe_has_valid_settings(recipe: str) -> None:
 
 
 def test_the_recipe_is_valid_and_mistakes_are_one_line(tmp_path: Path) -> None:
-    assert [stage.name for stage in stages(load(ROOT / "recipes/pipeline.yml"))] == ["sft", "reward", "dpo", "evaluate", "report"]
+    assert [stage.name for stage in stages(load(ROOT / "recipes/pipeline.yml"))] == [
+        "sft",
+        "reward",
+        "dpo",
+        "evaluate",
+        "report",
+    ]
     (tmp_path / "p.yml").write_text("output: o\nstages: {a: ls}\n")
     with pytest.raises(UserError, match="a command that begins with `preftune`"):
         load(tmp_path / "p.yml")
