@@ -11,6 +11,20 @@ from preftune.data.reasons import REASONS
 from preftune.data.tables.columns import Columns
 
 __all__ = [
-    "FORMATS", "PROMPT_FORMATS", "REASONS", "TARGETS", "Columns", "Dataset", "Dropped", "OnError", "Written",
-    "prompt_key", "read", "read_prompts", "split_by_prompt", "strict_pairs", "writable", "write",
-]  # fmt: skip
+    "FORMATS",
+    "PROMPT_FORMATS",
+    "REASONS",
+    "TARGETS",
+    "Columns",
+    "Dataset",
+    "Dropped",
+    "OnError",
+    "Written",
+    "prompt_key",
+    "read",
+    "read_prompts",
+    "split_by_prompt",
+    "strict_pairs",
+    "writable",
+    "write",
+]

@@ -42,7 +42,9 @@ Record = tuple[int, Sequence[Any]]
 """The cells of a row, and the line on which it starts."""
 
 
-def rows(text: str, name: str, *, tabs: bool, heading: int | None = None) -> Iterator[tuple[int, dict[str, Any] | RowError]]:
+def rows(
+    text: str, name: str, *, tabs: bool, heading: int | None = None
+) -> Iterator[tuple[int, dict[str, Any] | RowError]]:
     """Each row with the line on which it starts.
 
     `tabs` says that tabs separate the cells; else the text shows it. `heading` is as in `table`.
@@ -120,20 +122,30 @@ def heading_of(records: Iterable[Record], heading: int | None = None) -> Heading
 def heading_in(first: Sequence[Record], heading: int | None) -> Heading:
     """The same, for the first filled records."""
     rows = [cells for _, cells in first]
-    questions = next((at for at, cells in enumerate(rows[1:]) if all(str(cell).startswith(_QUALTRICS) for cell in cells)), None)
+    questions = next(
+        (at for at, cells in enumerate(rows[1:]) if all(str(cell).startswith(_QUALTRICS) for cell in cells)), None
+    )
     at = questions if questions is not None else 0 if heading else _titles(rows)
-    width = max(map(len, rows[at:])) if heading is not None else 0  # a title that somebody chose has fewer cells than the rows
+    width = (
+        max(map(len, rows[at:])) if heading is not None else 0
+    )  # a title that somebody chose has fewer cells than the rows
     if heading == 0:
         return Heading(0, list(map(unnamed, range(1, width + 1))), at)
     below = _second_row(rows[at : at + 2]) if questions is None else None
     names = _names(below or rows[at])
-    return Heading(first[at][0], names + [""] * (width - len(names)), at + (1 if questions is None and below is None else 2))
+    return Heading(
+        first[at][0], names + [""] * (width - len(names)), at + (1 if questions is None and below is None else 2)
+    )
 
 
 def _second_row(rows: Sequence[Sequence[Any]]) -> list[Any] | None:
     """The names of the columns where the second of these rows has a part of them, as where merged cells were saved as text."""
     starts = [*(column for column, name in enumerate(rows[0]) if not _is_empty(name)), len(rows[0])]
-    groups = [(left, right - 1) for left, right in pairwise(starts) if right - left > 1 and not any(map(_is_empty, rows[-1][left:right]))]
+    groups = [
+        (left, right - 1)
+        for left, right in pairwise(starts)
+        if right - left > 1 and not any(map(_is_empty, rows[-1][left:right]))
+    ]
     return joined(rows[0], rows[1], groups) if len(rows) > 1 and len(groups) < len(starts) - 1 else None
 
 
@@ -157,7 +169,11 @@ def unnamed(number: int) -> str:
 
 def _filled(records: Iterable[Record], heading: int | None) -> Iterator[Record]:
     """The records that are not empty, from the heading on if it is known."""
-    filled = ((line, cells) for line, cells in records if not all(_is_empty(cell) or _RULE.fullmatch(str(cell)) for cell in cells))
+    filled = (
+        (line, cells)
+        for line, cells in records
+        if not all(_is_empty(cell) or _RULE.fullmatch(str(cell)) for cell in cells)
+    )
     return dropwhile(lambda record: record[0] < (heading or 0), filled)
 
 
@@ -184,13 +200,20 @@ def _titles(records: Sequence[Sequence[Any]]) -> int:
 
     A line such as `Answers of May, , Date:, 1 June` is one too, if usual names follow.
     """
-    usual = [sum(len(str(cell)) <= _LONGEST_NAME and is_known(str(cell)) for cell in record if not _is_empty(cell)) for record in records]
-    if max(usual) > 1 and all(usual[n] == 0 and any(map(_is_empty, records[n])) for n in range(usual.index(max(usual)))):
+    usual = [
+        sum(len(str(cell)) <= _LONGEST_NAME and is_known(str(cell)) for cell in record if not _is_empty(cell))
+        for record in records
+    ]
+    if max(usual) > 1 and all(
+        usual[n] == 0 and any(map(_is_empty, records[n])) for n in range(usual.index(max(usual)))
+    ):
         return usual.index(max(usual))
     for number, record in enumerate(records):
         texts = [str(cell).strip() for cell in record if not _is_empty(cell)]
         if len(texts) > 1:
-            are_names = len(set(texts)) == len(texts) and all(len(text) <= _LONGEST_NAME and "\n" not in text for text in texts)
+            are_names = len(set(texts)) == len(texts) and all(
+                len(text) <= _LONGEST_NAME and "\n" not in text for text in texts
+            )
             return number if are_names else 0
         if not texts or is_known(texts[0]):
             break
@@ -202,7 +225,11 @@ def _names(header: Sequence[Any]) -> list[str]:
     names: list[str] = []
     for cell in header:
         name = "" if _is_empty(cell) else " ".join(str(cell).split())
-        again = sum(name == known or re.fullmatch(rf"{re.escape(name)} \(\d+\)", known) is not None for known in names) if name else 0
+        again = (
+            sum(name == known or re.fullmatch(rf"{re.escape(name)} \(\d+\)", known) is not None for known in names)
+            if name
+            else 0
+        )
         names.append(f"{name} ({again + 1})" if again else name)
     return names
 
@@ -210,8 +237,14 @@ def _names(header: Sequence[Any]) -> list[str]:
 def _delimiter(text: str) -> str:
     """What separates the cells: a comma, or where Excel writes decimal commas a semicolon; some files have tabs or `|`."""
     lines = [line for line in islice(io.StringIO(text), _ROWS_TO_TRY) if line.strip()]
-    goes_on = bool(lines) and lines[0].startswith('"') and lines[0].count('"') % 2 == 1  # the name of the first column has a line break
-    header = 0 if goes_on else next((at for at, line in enumerate(lines[: _MOST_TITLES + 1]) if any(mark in line for mark in _MARKS)), 0)
+    goes_on = (
+        bool(lines) and lines[0].startswith('"') and lines[0].count('"') % 2 == 1
+    )  # the name of the first column has a line break
+    header = (
+        0
+        if goes_on
+        else next((at for at, line in enumerate(lines[: _MOST_TITLES + 1]) if any(mark in line for mark in _MARKS)), 0)
+    )
     marks = [mark for mark in _MARKS if mark in "".join(lines[header : header + 1 + goes_on])]
     if not marks or (header and is_known(lines[0])):
         return _ALONE
@@ -235,7 +268,9 @@ def _records(text: str, delimiter: str, quoting: int, above: int = 0) -> Iterato
     csv.field_size_limit(_LONGEST_CELL)
     header = text.lstrip().partition("\n")[0].split(delimiter)
     spaced = len(header) > 1 and all(name.startswith(" ") for name in header[1:])  # people type `prompt, answer`
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, quoting=quoting, skipinitialspace=spaced, strict=True)  # type: ignore[arg-type]
+    reader = csv.reader(
+        io.StringIO(text, newline=""), delimiter=delimiter, quoting=quoting, skipinitialspace=spaced, strict=True
+    )  # type: ignore[arg-type]
     line = above + 1
     try:
         for cells in reader:
@@ -278,7 +313,9 @@ class _BadQuote(Exception):
 
     def explained(self, name: str) -> UserError:
         """The same for the user."""
-        return UserError(t("wrong quotes in the row that starts here: {why}", self.why), where=f"{name}:{self.line}", fix=_QUOTING)
+        return UserError(
+            t("wrong quotes in the row that starts here: {why}", self.why), where=f"{name}:{self.line}", fix=_QUOTING
+        )
 
 
 def _quotes_are_text(text: str, delimiter: str, name: str) -> bool:
@@ -297,7 +334,9 @@ def _quotes_are_text(text: str, delimiter: str, name: str) -> bool:
     try:
         for line, cells in _records(text, delimiter, csv.QUOTE_MINIMAL):
             last = line + sum(cell.count("\n") for cell in cells)
-            between = any(cell.startswith(("\n", "\r")) and cell.endswith(delimiter) for cell in cells)  # two cells with a `"` each
+            between = any(
+                cell.startswith(("\n", "\r")) and cell.endswith(delimiter) for cell in cells
+            )  # two cells with a `"` each
             likely = last > line if tabs else last > line + 2 or between  # commas are common in texts, tabs are not
             if not swallowing and likely and rows.issuperset(range(line, last + 1)):
                 swallowing = line
@@ -308,9 +347,13 @@ def _quotes_are_text(text: str, delimiter: str, name: str) -> bool:
     if delimiter == _ALONE:
         return False
     if tabs:
-        return len(lines) >= 100 * (len(lines) - len(rows)) and (swallowing > 0 or any(_bare_quote(c) for _, cells in lines for c in cells))
+        return len(lines) >= 100 * (len(lines) - len(rows)) and (
+            swallowing > 0 or any(_bare_quote(c) for _, cells in lines for c in cells)
+        )
     if swallowing and regular:
-        raise UserError("a quoted cell that starts here seems to contain whole rows", where=f"{name}:{swallowing}", fix=_QUOTING)
+        raise UserError(
+            "a quoted cell that starts here seems to contain whole rows", where=f"{name}:{swallowing}", fix=_QUOTING
+        )
     return False
 
 

@@ -37,7 +37,11 @@ def _listed_choices(row: Row) -> str | None:
     choices, options = row.get("choices"), row.get("options")
     if isinstance(choices, list) or (isinstance(choices, Mapping) and {"text", "label"} <= choices.keys()):
         return "choices"
-    if isinstance(options, list) and all(isinstance(text, str) for text in options) and _right_choice(row, options) is not None:
+    if (
+        isinstance(options, list)
+        and all(isinstance(text, str) for text in options)
+        and _right_choice(row, options) is not None
+    ):
         return "options"
     return None
 
@@ -85,7 +89,9 @@ def names_choice(row: Row) -> bool:
         return False
     said = str(row[column]).strip()
     key = _KEY.fullmatch(plain_name(said))
-    if all(len(name) == 1 for name in choices.values()):  # `a` and `b` may be numbers in the question, and 4 is an answer
+    if all(
+        len(name) == 1 for name in choices.values()
+    ):  # `a` and `b` may be numbers in the question, and 4 is an answer
         return key is not None and key[1] in choices
     return key is not None or said in (str(row[choice]).strip() for choice in choices.values())
 
@@ -112,4 +118,6 @@ def is_multiple_choice(row: Row) -> bool:
         return True
     if ("question" in row or "prompt" in row) and names_choice(row):
         return {"response", "completion", "output"}.isdisjoint(row) or not {*map(plain_name, row)}.issuperset("ab")
-    return "input" in row and ("target_scores" in row or (isinstance(targets, Mapping) and {"choices", "labels"} <= targets.keys()))
+    return "input" in row and (
+        "target_scores" in row or (isinstance(targets, Mapping) and {"choices", "labels"} <= targets.keys())
+    )

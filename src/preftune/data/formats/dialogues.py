@@ -35,7 +35,9 @@ _NUMBER_OF_TURN = re.compile(rf"(?:{'|'.join(column_names('turn_of'))})?_?(?:{'|
 """What the column with the number of a turn is called."""
 
 
-def joined_turns(rows: Iterator[SourceRow], columns: Columns, *, every: bool = False) -> tuple[Iterator[SourceRow], list[str]]:
+def joined_turns(
+    rows: Iterator[SourceRow], columns: Columns, *, every: bool = False
+) -> tuple[Iterator[SourceRow], list[str]]:
     """The rows, with those of one record as one row, and lines that say so. Other rows are unchanged.
 
     A conversation ends with each answer that is judged, and with `every` answer. `columns` are those that the user named.
@@ -53,11 +55,15 @@ def joined_turns(rows: Iterator[SourceRow], columns: Columns, *, every: bool = F
     if message := _message(first):
         speaker, text = message
         table = list(rows)
-        judgements = _judgements([row for _, row in table if isinstance(row, Mapping) and _is_answer(row, speaker)], columns)
+        judgements = _judgements(
+            [row for _, row in table if isinstance(row, Mapping) and _is_answer(row, speaker)], columns
+        )
         about = "Each row is a turn ({speaker}: {text}). Those with the same {conversation!r} are one conversation."
         conversations, about_order = _in_order(table, places, sure=True)
         lines = [t(about, speaker, text, places.conversation), *about_order]
-        return _of_turns(conversations, {places.time, places.number, speaker, text}, speaker, text, judgements, every=every), lines
+        return _of_turns(
+            conversations, {places.time, places.number, speaker, text}, speaker, text, judgements, every=every
+        ), lines
     if (spoken := _user_and_assistant([row for _, row in begin if isinstance(row, Mapping)], columns)) is None:
         return rows, []
     table = list(rows)
@@ -73,7 +79,9 @@ def joined_turns(rows: Iterator[SourceRow], columns: Columns, *, every: bool = F
 
 def _judgements(answers: Sequence[Mapping[str, Any]], columns: Columns) -> set[str]:
     """The columns that judge the answers."""
-    return {column for field, column in columns.items() if field in _JUDGED} | {*of_one(Table(answers, {})).columns.values()}
+    return {column for field, column in columns.items() if field in _JUDGED} | {
+        *of_one(Table(answers, {})).columns.values()
+    }
 
 
 # --- prompts that are written once, above the rows of their further responses --------------------------------------------------
@@ -82,8 +90,16 @@ def _judgements(answers: Sequence[Mapping[str, Any]], columns: Columns) -> set[s
 def _with_prompts_above(rows: Sequence[SourceRow], columns: Columns) -> str | None:
     """The column with such prompts. Only ranks show that responses belong together: an empty prompt may be meant, for free writing."""
     table = [row for _, row in rows if isinstance(row, Mapping)]
-    named = [columns["prompt"]] if "prompt" in columns else [name for name in chain(*table[:1]) if read_name(name).role == "prompt"]
-    if len(named) != 1 or not table[0].get(named[0]) or sum(_continues(row, named[0]) for row in table) < _OFTEN * len(table):
+    named = (
+        [columns["prompt"]]
+        if "prompt" in columns
+        else [name for name in chain(*table[:1]) if read_name(name).role == "prompt"]
+    )
+    if (
+        len(named) != 1
+        or not table[0].get(named[0])
+        or sum(_continues(row, named[0]) for row in table) < _OFTEN * len(table)
+    ):
         return None
     return named[0] if "rank" in {*columns, *of_one(Table(table, {})).columns} else None
 
@@ -115,12 +131,20 @@ class _Places(NamedTuple):
 def _places_in(row: Mapping[str, Any]) -> _Places | None:
     """These columns of a table; None if it has no conversations."""
     names = {column: plain_name(column) for column in row}
-    conversation = next((column for column, name in names.items() if _NUMBER_BEHIND.sub("", name) in column_names("conversation")), None)
+    conversation = next(
+        (column for column, name in names.items() if _NUMBER_BEHIND.sub("", name) in column_names("conversation")), None
+    )
     if conversation is None or not isinstance(row[conversation], str | int | float):
         return None
-    time = next((column for column, name in names.items() if name.rpartition("_")[2] in column_names("time_of_turn")), None)
-    numbered = (column for column, name in names.items() if name in column_names("turn") or _NUMBER_OF_TURN.fullmatch(name))
-    return _Places(conversation, time, next((column for column in numbered if number_or_none(row[column]) is not None), None))
+    time = next(
+        (column for column, name in names.items() if name.rpartition("_")[2] in column_names("time_of_turn")), None
+    )
+    numbered = (
+        column for column, name in names.items() if name in column_names("turn") or _NUMBER_OF_TURN.fullmatch(name)
+    )
+    return _Places(
+        conversation, time, next((column for column in numbered if number_or_none(row[column]) is not None), None)
+    )
 
 
 def _conversations(rows: Iterable[SourceRow], places: _Places) -> Iterator[list[SourceRow]]:
@@ -194,7 +218,13 @@ def _is_answer(row: Mapping[str, Any], speaker: str) -> bool:
 
 
 def _of_turns(
-    conversations: Iterable[list[SourceRow]], used: Set[str | None], speaker: str, text: str, judgements: Set[str], *, every: bool
+    conversations: Iterable[list[SourceRow]],
+    used: Set[str | None],
+    speaker: str,
+    text: str,
+    judgements: Set[str],
+    *,
+    every: bool,
 ) -> Iterator[SourceRow]:
     """Each conversation, and each part of one up to an answer with `judgements` of its own, without the `used` columns."""
     for turns in conversations:
@@ -202,14 +232,24 @@ def _of_turns(
             yield from turns
             continue
         answers = [number for number, turn in enumerate(turns) if _is_answer(turn.row, speaker)]
-        judged = [n for n in answers[:-1] if every or not all(is_missing(turns[n].row.get(name)) for name in judgements)]
+        judged = [
+            n for n in answers[:-1] if every or not all(is_missing(turns[n].row.get(name)) for name in judgements)
+        ]
         for before, end in pairwise((-1, *judged, len(turns) - 1)):
             learned = {n for n in answers if n <= before}  # each answer is learned once
             messages = [
-                {"role": role_in(turn.row.get(speaker)), "content": turn.row.get(text), **({"weight": 0} if n in learned else {})}
+                {
+                    "role": role_in(turn.row.get(speaker)),
+                    "content": turn.row.get(text),
+                    **({"weight": 0} if n in learned else {}),
+                }
                 for n, turn in enumerate(turns[: end + 1])
             ]
-            about = {name: value for name, value in turns[0].row.items() if name not in used and (not learned or name not in judgements)}
+            about = {
+                name: value
+                for name, value in turns[0].row.items()
+                if name not in used and (not learned or name not in judgements)
+            }
             last = max((n for n in answers if n <= end), default=end + 1)
             for turn in turns[last : end + 1]:  # what is said of the last answer, such as a rating
                 about |= {name: value for name, value in turn.row.items() if name not in used and not is_missing(value)}
@@ -232,7 +272,9 @@ def _user_and_assistant(rows: Sequence[Mapping[str, Any]], columns: Columns) -> 
 def _go_on(rows: Sequence[SourceRow], places: _Places, spoken: tuple[str, str]) -> bool:
     """Whether questions follow each other in a conversation, and not each row is one of its own."""
     numbered = [row for _, row in rows if isinstance(row, Mapping) and not is_missing(row.get(places.conversation))]
-    questions = Counter(number for number, _ in {(str(row[places.conversation]), str(row.get(spoken[0]))) for row in numbered})
+    questions = Counter(
+        number for number, _ in {(str(row[places.conversation]), str(row.get(spoken[0]))) for row in numbered}
+    )
     return 1 < max(questions.values(), default=0) <= _LONGEST
 
 
@@ -247,7 +289,9 @@ def _of_exchanges(
             continue
         said = [tuple(str(turn.row.get(column) or "") for column in columns) for turn in turns]
         exchanges = list(dict.fromkeys(said))
-        if len(exchanges) == 1 or any(one[0] == other[0] for one, other in pairwise(exchanges)):  # which answer did it go on with?
+        if len(exchanges) == 1 or any(
+            one[0] == other[0] for one, other in pairwise(exchanges)
+        ):  # which answer did it go on with?
             yield from turns
             continue
         answered = [number for number, (_, answer) in enumerate(said) if answer]

@@ -25,7 +25,11 @@ def rows_in(document: Mapping[str, Any], name: str) -> list[Any]:
         what = t("the file has several splits: {splits}", ", ".join(splits))
         raise UserError(what, where=name, fix="Save each of them as a file of its own")
     columns, data = document.get("columns"), document.get("data")
-    if isinstance(columns, list) and isinstance(data, list) and all(isinstance(row, list) and len(row) == len(columns) for row in data):
+    if (
+        isinstance(columns, list)
+        and isinstance(data, list)
+        and all(isinstance(row, list) and len(row) == len(columns) for row in data)
+    ):
         return [dict(zip(map(str, columns), row, strict=True)) for row in data]  # pandas and Weights & Biases
     if (rows := next((document[key] for key in _ROWS if _are_rows(document.get(key))), None)) is not None:
         of_viewer = lambda row: isinstance(row, Mapping) and {"row_idx", "row"} <= row.keys()  # of Hugging Face
@@ -63,7 +67,9 @@ def _only_list(document: Mapping[str, Any]) -> list[Any]:
 def _by_name(document: Mapping[str, Any]) -> list[Any]:
     """The rows where each has a name, `{"q1": {"prompt": "Hi", ...}, "q2": ...}`, and questions with their answers, `{"Who?": "Me."}`."""
     values = list(document.values())
-    if len(values) > 1 and all(isinstance(said, str) and asked.rstrip().endswith(("?", "？")) for asked, said in document.items()):
+    if len(values) > 1 and all(
+        isinstance(said, str) and asked.rstrip().endswith(("?", "？")) for asked, said in document.items()
+    ):
         return [{"question": question, "answer": answer} for question, answer in document.items()]
     alike = len(values) > 1 and all(isinstance(value, Mapping) and value.keys() == values[0].keys() for value in values)
     return values if alike and any(map(is_known, values[0])) and not any(map(is_known, document)) else []
@@ -73,7 +79,9 @@ def _by_column(document: Mapping[str, Any]) -> list[Any]:
     """The rows where each column is a list: `{"prompt": ["Hi", ...], "response": ["Hello!", ...]}`."""
     prompts = next((document[name] for name in column_names("prompt") if name in document), None)
     kinds = {type(prompt) for prompt in prompts} if isinstance(prompts, list) else set()
-    if kinds not in ({str}, {list}) or any(not isinstance(value, list) or len(value) != len(prompts or ()) for value in document.values()):
+    if kinds not in ({str}, {list}) or any(
+        not isinstance(value, list) or len(value) != len(prompts or ()) for value in document.values()
+    ):
         return []
     return [dict(zip(document, row, strict=True)) for row in zip(*document.values(), strict=True)]
 
@@ -103,4 +111,8 @@ def _message(answer: Mapping[str, Any]) -> dict[str, Any] | None:
     only = choices[0] if isinstance(choices, list) and len(choices) == 1 and isinstance(choices[0], Mapping) else answer
     message = only.get("message", only)
     known = ("role", "content", "tool_calls", "reasoning_content")
-    return {name: message[name] for name in known if message.get(name)} if isinstance(message, Mapping) and "role" in message else None
+    return (
+        {name: message[name] for name in known if message.get(name)}
+        if isinstance(message, Mapping) and "role" in message
+        else None
+    )

@@ -58,12 +58,16 @@ def prompt_in(row: Row, column: str | None = None) -> tuple[Prompt, tuple[str, .
 def example(row: Row, prompt: Prompt, responses: Sequence[Response], used: Sequence[str], **fields: Any) -> Example:
     """A record. Fields that the format did not use may hold its system turn, earlier turns or tools; the others go to `meta`."""
     responses = with_models(row, responses)
-    may_be_context = (*_SYSTEM, "history") if isinstance(row.get("history"), list) else _SYSTEM  # a `history` in words says something else
+    may_be_context = (
+        (*_SYSTEM, "history") if isinstance(row.get("history"), list) else _SYSTEM
+    )  # a `history` in words says something else
     context = {name: row[name] for name in may_be_context if name in row and name not in used}
     prompt = _in_context(context, prompt) if context else prompt
     tools = tools_of(row) if "tools" in row or "functions" in row else ()
     used = (*used, *(context if prompt else ()), *(("tools", "functions") if tools else ()))
-    meta = {name: value for name, value in row.items() if name not in used and value is not None} | dict(fields.pop("meta", {}))
+    meta = {name: value for name, value in row.items() if name not in used and value is not None} | dict(
+        fields.pop("meta", {})
+    )
     for name in ("source", "annotator"):
         if isinstance(meta.get(name), str):
             fields.setdefault(name, name_in(meta.pop(name)))
@@ -98,14 +102,20 @@ def _earlier_turns(history: list[Any]) -> tuple[Message, ...]:
     return in_turn(texts)
 
 
-def single(row: Row, prompt: Prompt, response: Response, used: Sequence[str], labels: Sequence[str] = (), **fields: Any) -> Example:
+def single(
+    row: Row, prompt: Prompt, response: Response, used: Sequence[str], labels: Sequence[str] = (), **fields: Any
+) -> Example:
     """A record with one response, its `score`, its `rank`, and its label from one of the columns `labels`."""
-    value = next((row[name] for name in labels if not is_missing(row.get(name)) and not isinstance(row[name], dict | list)), None)
+    value = next(
+        (row[name] for name in labels if not is_missing(row.get(name)) and not isinstance(row[name], dict | list)), None
+    )
     said = label(value) if value is not None else row["label"] if isinstance(row.get("label"), bool) else None
     rank, known = number_or_none(row.get("rank")), row.get("score")
     scores = known if isinstance(known, Mapping) else number_or_none(known)
     judged = replace(response, label=said, score=scores, rank=None if rank is None else int(rank))
-    return example(row, prompt, [judged], (*used, *labels, "rank"), **fields)  # reward functions may ask for the other columns
+    return example(
+        row, prompt, [judged], (*used, *labels, "rank"), **fields
+    )  # reward functions may ask for the other columns
 
 
 def judged(responses: Sequence[Response], *, scores: Any = None, ranks: Any = None, best: int = 1) -> list[Response]:
@@ -117,7 +127,10 @@ def judged(responses: Sequence[Response], *, scores: Any = None, ranks: Any = No
     places = [score(cardinal(rank)) for rank in (unknown if ranks is None else ranks)]
     judgements = zip(responses, unknown if scores is None else scores, places, strict=True)
     points = lambda value: value if isinstance(value, Mapping) else score(value)
-    return [replace(r, score=points(value), rank=None if place is None else int(place) + 1 - best) for r, value, place in judgements]
+    return [
+        replace(r, score=points(value), rank=None if place is None else int(place) + 1 - best)
+        for r, value, place in judgements
+    ]
 
 
 def ranking(

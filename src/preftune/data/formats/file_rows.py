@@ -48,7 +48,9 @@ class SourceRow(NamedTuple):
 def reader_of(path: Path) -> Callable[[Path, str], Iterator[SourceRow]]:
     """What reads a file of this ending. Both .json and .jsonl files may hold JSON or JSON lines: the content says it."""
     ending = path.name.lower().removesuffix(".gz").rpartition(".")[2]
-    return {"parquet": parquet, "arrow": arrow, "csv": delimited, "tsv": delimited, "txt": prompts}.get(ending, json_file)
+    return {"parquet": parquet, "arrow": arrow, "csv": delimited, "tsv": delimited, "txt": prompts}.get(
+        ending, json_file
+    )
 
 
 def prompts(path: Path, name: str) -> Iterator[SourceRow]:
@@ -75,7 +77,9 @@ def _open(path: Path) -> IO[bytes]:
     try:
         text = content.decode(encoding, errors="strict" if encoding.startswith("utf-16") else "surrogateescape")
     except UnicodeError:
-        raise UserError("the file begins as UTF-16 but the rest is not UTF-16", where=str(path), fix="Save it as UTF-8") from None
+        raise UserError(
+            "the file begins as UTF-16 but the rest is not UTF-16", where=str(path), fix="Save it as UTF-8"
+        ) from None
     return io.BytesIO(text.encode(errors="surrogateescape"))
 
 
@@ -101,7 +105,11 @@ def _whole(file: IO[bytes], name: str) -> bytes:
     """All bytes of a file. Raises UserError if they are too many, also of a packed one."""
     content = file.read(LARGEST_WHOLE + 1)
     if len(content) > LARGEST_WHOLE:
-        raise UserError(t("the file is larger than {most} GB", LARGEST_WHOLE >> 30), where=name, fix="Save it as JSON lines or Parquet")
+        raise UserError(
+            t("the file is larger than {most} GB", LARGEST_WHOLE >> 30),
+            where=name,
+            fix="Save it as JSON lines or Parquet",
+        )
     return content
 
 
@@ -137,7 +145,11 @@ def _lines(path: Path, name: str) -> Iterator[SourceRow]:
         for number, line in enumerate(iter(lambda: file.readline(LARGEST_ROW + 1), b""), 1):
             where = f"{name}:{number}"
             if len(line) > LARGEST_ROW:
-                raise UserError(t("the line is longer than {most} MB", LARGEST_ROW >> 20), where=where, fix="Write one record a line")
+                raise UserError(
+                    t("the line is longer than {most} MB", LARGEST_ROW >> 20),
+                    where=where,
+                    fix="Write one record a line",
+                )
             if number == 1:
                 line = line.removeprefix(_BOM)
             if line.strip():
@@ -162,7 +174,11 @@ _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" el
 def as_row(value: Any) -> Any:
     """The value if it is a sound object, or a conversation without one; else a RowError."""
     value = {"messages": value} if are_turns(value) else value
-    return sound(as_conversation(value)) if isinstance(value, dict) else RowError("not_an_object", f"it is a {type(value).__name__}")
+    return (
+        sound(as_conversation(value))
+        if isinstance(value, dict)
+        else RowError("not_an_object", f"it is a {type(value).__name__}")
+    )
 
 
 def sound(value: Any) -> Any:
@@ -273,7 +289,9 @@ def parquet(path: Path, name: str) -> Iterator[SourceRow]:
     try:
         yield from _batches(pyarrow.parquet.ParquetFile(path).iter_batches(batch_size=512), name)
     except pyarrow.ArrowException as error:
-        raise UserError(t("not a readable Parquet file: {error}", error), where=name, fix="Download or write it again") from error
+        raise UserError(
+            t("not a readable Parquet file: {error}", error), where=name, fix="Download or write it again"
+        ) from error
 
 
 def arrow(path: Path, name: str) -> Iterator[SourceRow]:
@@ -304,7 +322,10 @@ def jsonable(value: Any) -> Any:
     if (image := portable(value)) is not None:
         return image
     if isinstance(value, dict):
-        return {str(key): jsonable(without_nulls(item) if key in ("tools", "tool_calls") else item) for key, item in value.items()}
+        return {
+            str(key): jsonable(without_nulls(item) if key in ("tools", "tool_calls") else item)
+            for key, item in value.items()
+        }
     if isinstance(value, (list, tuple)):
         return [jsonable(item) for item in value]
     if isinstance(value, bytes):

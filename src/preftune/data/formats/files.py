@@ -16,7 +16,17 @@ from typing import Any, NamedTuple
 
 from preftune.config.schema import closest
 from preftune.data.formats.cells import Heading, Record
-from preftune.data.formats.file_rows import SUFFIXES, TEXT, SourceRow, about_encoding, as_row, delimited, delimited_top, jsonable, reader_of
+from preftune.data.formats.file_rows import (
+    SUFFIXES,
+    TEXT,
+    SourceRow,
+    about_encoding,
+    as_row,
+    delimited,
+    delimited_top,
+    jsonable,
+    reader_of,
+)
 from preftune.data.formats.own import own_row
 from preftune.data.formats.workbooks import WORKBOOKS, not_read, sheet_rows, sheet_top
 from preftune.data.records import Example
@@ -59,13 +69,17 @@ class DataSource(NamedTuple):
     notices: Callable[[], Sequence[str]] = tuple
 
 
-def sources(source: str | Path | DataSource | Sequence[str | Path | DataSource], *, merge_splits: bool = False) -> list[DataSource]:
+def sources(
+    source: str | Path | DataSource | Sequence[str | Path | DataSource], *, merge_splits: bool = False
+) -> list[DataSource]:
     """All files of the source; those of a directory sorted by name. Raises UserError for missing files.
 
     `merge_splits` reads splits such as `train_sft` and `train_prefs` as one, for runs of earlier releases that did so.
     """
     parts = [source] if isinstance(source, str | Path | DataSource) else source
-    return [file for part in parts for file in ([part] if isinstance(part, DataSource) else _resolve(part, merge_splits))]
+    return [
+        file for part in parts for file in ([part] if isinstance(part, DataSource) else _resolve(part, merge_splits))
+    ]
 
 
 def sha256(files: Sequence[DataSource]) -> str:
@@ -92,7 +106,9 @@ def _resolve(source: str | Path, merge_splits: bool) -> Iterator[DataSource]:
     if text.startswith(modelscope.PREFIX):
         name, _, split = place.partition(":")
         data_files = lambda paths: [path for path in paths if is_data_name(path) and Path(path).name not in _NOT_DATA]
-        yield from _directory(modelscope.snapshot(modelscope.PREFIX + name, "datasets", data_files), split or None, merge_splits)
+        yield from _directory(
+            modelscope.snapshot(modelscope.PREFIX + name, "datasets", data_files), split or None, merge_splits
+        )
         return
     path = Path(source).expanduser()
     if path.is_dir():
@@ -106,10 +122,16 @@ def _resolve(source: str | Path, merge_splits: bool) -> Iterator[DataSource]:
         if not is_data_name(path.name):
             if path.name.lower().endswith(_PACKED):
                 raise UserError("this file is packed", where=text, fix="Unpack it, and give the files that are in it")
-            known = t("Save it as .xlsx, .csv or .jsonl. Known endings: {endings}", ", ".join((*SUFFIXES, *WORKBOOKS, *TEXT)))
+            known = t(
+                "Save it as .xlsx, .csv or .jsonl. Known endings: {endings}", ", ".join((*SUFFIXES, *WORKBOOKS, *TEXT))
+            )
             raise UserError("unknown file type", where=text, fix=known)
         yield _file(path, text)
-    elif ":" in text and (workbook := Path(text.rpartition(":")[0]).expanduser()).is_file() and workbook.name.lower().endswith(WORKBOOKS):
+    elif (
+        ":" in text
+        and (workbook := Path(text.rpartition(":")[0]).expanduser()).is_file()
+        and workbook.name.lower().endswith(WORKBOOKS)
+    ):
         yield _file(workbook, text, text.rpartition(":")[2])
     elif _HUB_ID.fullmatch(text) and not is_data_name(text) and not path.parent.is_dir():
         yield _hub(text)
@@ -150,16 +172,26 @@ def left_out(source: str) -> list[str]:
 
 def _files(folder: Path) -> dict[Path, str | None]:
     """The data files of a directory with their splits."""
-    inside = {file: file.relative_to(folder) for file in sorted(folder.rglob("*")) if file.is_file() and file.name not in _NOT_DATA}
+    inside = {
+        file: file.relative_to(folder)
+        for file in sorted(folder.rglob("*"))
+        if file.is_file() and file.name not in _NOT_DATA
+    }
     is_hidden = lambda path: any(part.startswith((".", "cache-", "~$")) for part in path.parts)
-    return {file: _split_of(path) for file, path in inside.items() if is_data_name(file.name, alone=False) and not is_hidden(path)}
+    return {
+        file: _split_of(path)
+        for file, path in inside.items()
+        if is_data_name(file.name, alone=False) and not is_hidden(path)
+    }
 
 
 def _directory(folder: Path, split: str | None, merge_splits: bool) -> Iterator[DataSource]:
     """The data files of a directory, or of one split. Files of other splits are left out where there are some to train on."""
     files = _files(folder)
     if not files:
-        raise UserError("the directory has no data files", where=str(folder), fix=t("Known endings: {endings}", ", ".join(SUFFIXES)))
+        raise UserError(
+            "the directory has no data files", where=str(folder), fix=t("Known endings: {endings}", ", ".join(SUFFIXES))
+        )
     splits = sorted({name for name in files.values() if name})
     declared = {file: _declared_split(file, folder) for file in files}
     kind = next((name for name, words in _SPLITS.items() if split in words), None)
@@ -231,7 +263,9 @@ def _file(path: Path, name: str, sheet: str | None = None, heading: int | None =
             while chunk := file.read(1 << 20):
                 yield chunk
 
-    return DataSource(name, rows, chunks, partial(not_read, path, name, sheet) if is_workbook else partial(about_encoding, path, name))
+    return DataSource(
+        name, rows, chunks, partial(not_read, path, name, sheet) if is_workbook else partial(about_encoding, path, name)
+    )
 
 
 @contextmanager
@@ -243,13 +277,17 @@ def _explained(name: str) -> Iterator[None]:
         what = t("cannot be read: {error}", error.strerror or error)
         raise UserError(what, where=name, fix="Check the file, or download it again") from error
     except (EOFError, zlib.error) as error:
-        raise UserError(t("the compressed file is cut off or damaged: {error}", error), where=name, fix="Download it again") from error
+        raise UserError(
+            t("the compressed file is cut off or damaged: {error}", error), where=name, fix="Download it again"
+        ) from error
 
 
 def _of_records(text: str, records: Sequence[Example]) -> DataSource:
     """Records that are in no file. Their hash is that of the rows that they would be."""
     rows = lambda: (SourceRow(f"{text}:{record.where}", record) for record in records)
-    return DataSource(text, rows, lambda: (json.dumps(own_row(record), sort_keys=True).encode() + b"\n" for record in records))
+    return DataSource(
+        text, rows, lambda: (json.dumps(own_row(record), sort_keys=True).encode() + b"\n" for record in records)
+    )
 
 
 def _hub(text: str) -> DataSource:
@@ -289,7 +327,9 @@ def load_split(name: str, split: str, text: str) -> Any:
             raise UserError(t(what, *config[:1], listed), where=text, fix=fix) from error
         if names and "split" in reason:
             fix = t("Write {name}.", f"{'/'.join([owner, name, *config])}:{names[0]}")
-            raise UserError(t("there is no split {split!r}, only {names}", split, listed), where=text, fix=fix) from error
+            raise UserError(
+                t("there is no split {split!r}, only {names}", split, listed), where=text, fix=fix
+            ) from error
         fix = way_on(error, f"datasets/{owner}/{name}") or "Check the path, or the name, split and network"
         what = t("no such file, and no Hugging Face Hub data set could be loaded: {reason}", reason)
         raise UserError(what, where=text, fix=fix) from error

@@ -11,7 +11,9 @@ from preftune.data.records import Example
 
 def group_ranked_rows(examples: Sequence[Example]) -> list[Example] | None:
     """Return one record for each prompt that has ranked rows, then the other records; None if there is nothing to group."""
-    ranked_prompts = {prompt_key(example) for example in examples if _is_single(example) and example.responses[0].rank is not None}
+    ranked_prompts = {
+        prompt_key(example) for example in examples if _is_single(example) and example.responses[0].rank is not None
+    }
     if not ranked_prompts:
         return None
     return _group(examples, [_is_single(example) and prompt_key(example) in ranked_prompts for example in examples])
@@ -23,7 +25,9 @@ def group_scored_rows(examples: Sequence[Example]) -> list[Example] | None:
     None unless at least half of the scored rows share their prompt with another: SFT data repeats a few prompts by chance.
     """
     is_scored = [_is_single(example) and example.responses[0].score is not None for example in examples]
-    sizes = Counter((prompt_key(example), example.annotator) for example, scored in zip(examples, is_scored, strict=True) if scored)
+    sizes = Counter(
+        (prompt_key(example), example.annotator) for example, scored in zip(examples, is_scored, strict=True) if scored
+    )
     compared = sum(size for size in sizes.values() if size > 1)
     if not compared or 2 * compared < sizes.total():
         return None

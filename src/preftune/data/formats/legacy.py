@@ -17,10 +17,22 @@ REVISION = 2
 """Stored with each file's reading. Raise it when a file that could be read before gives other records, and undo the change here."""
 
 _TEXT_ONLY = {"alpaca": "output", "trl-completion": "completion", "trl-unpaired": "completion"}
-_WITH_LABEL_COLUMN = frozenset({
-    "trl-unpaired", "trl-completion", "sharegpt", "messages-response", "messages", "chatgpt", "gemini", "text", "alpaca", "paddlenlp",
-    "prompts-messages", "prompts-sharegpt",
-})  # fmt: skip
+_WITH_LABEL_COLUMN = frozenset(
+    {
+        "trl-unpaired",
+        "trl-completion",
+        "sharegpt",
+        "messages-response",
+        "messages",
+        "chatgpt",
+        "gemini",
+        "text",
+        "alpaca",
+        "paddlenlp",
+        "prompts-messages",
+        "prompts-sharegpt",
+    }
+)
 
 
 def flip_negative_labels(row: Any, columns: Iterable[str]) -> Any:

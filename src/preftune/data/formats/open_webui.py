@@ -119,7 +119,9 @@ def _response(node: Node, annotation: Node | None, parsed: Response | None = Non
     annotation = annotation or {}
     thumb = label(annotation["rating"]) if annotation.get("rating") else None
     score = number_or_none((annotation.get("details") or {}).get("rating"))
-    if score is not None and (score > _HIGHEST_NEGATIVE_SCORE) != thumb:  # left over from before the user changed the thumb
+    if (
+        score is not None and (score > _HIGHEST_NEGATIVE_SCORE) != thumb
+    ):  # left over from before the user changed the thumb
         score = None
     comments = {name: annotation[name] for name in ("reason", "comment") if annotation.get(name)}
     finished = node.get("done") is not False

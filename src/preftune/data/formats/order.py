@@ -23,10 +23,16 @@ def ordering(example: Example) -> list[float | None]:
         return [sum(won[i]) / len(won[i]) if i in won else None for i in range(len(example.responses))]
     responses = example.responses
     ranks = [None if response.rank is None else -response.rank for response in responses]
-    scores = [response.score.get("overall") if isinstance(response.score, Mapping) else response.score for response in responses]
+    scores = [
+        response.score.get("overall") if isinstance(response.score, Mapping) else response.score
+        for response in responses
+    ]
     labels = [None if response.label is None else float(response.label) for response in responses]
     said: tuple[Sequence[float | None], ...] = (ranks, scores, labels)
-    return next((list(values) for values in said if sum(known is not None for known in values) >= min(2, len(values))), [None] * len(ranks))
+    return next(
+        (list(values) for values in said if sum(known is not None for known in values) >= min(2, len(values))),
+        [None] * len(ranks),
+    )
 
 
 def preferences(example: Example) -> dict[tuple[int, int], float]:

@@ -15,7 +15,13 @@ from preftune.data.formats.transcripts import is_transcript
 from preftune.data.reasons import RowError
 from preftune.data.records import Comparison, Example, Message, Response, SpanLabel, StepLabel
 
-_NESTED: dict[str, type] = {"responses": Response, "comparisons": Comparison, "steps": StepLabel, "spans": SpanLabel, "prompt": Message}
+_NESTED: dict[str, type] = {
+    "responses": Response,
+    "comparisons": Comparison,
+    "steps": StepLabel,
+    "spans": SpanLabel,
+    "prompt": Message,
+}
 
 
 def own(row: Row) -> Example:
@@ -26,7 +32,9 @@ def own(row: Row) -> Example:
     except ValidationError as error:
         deepest = max(error.errors(), key=lambda item: len(item["loc"]))  # for a union: the type that matched best
         place = ".".join(str(step) for step in deepest["loc"])
-        raise RowError("missing_field" if deepest["type"] == "missing" else "wrong_type", f"{place}: {deepest['msg']}") from None
+        raise RowError(
+            "missing_field" if deepest["type"] == "missing" else "wrong_type", f"{place}: {deepest['msg']}"
+        ) from None
     _check_references(record)
     return record
 

@@ -6,7 +6,16 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from preftune.data.formats.fields import Row, need, need_list, prompt_in, ranking
-from preftune.data.formats.turns import Prompt, as_turns, last_turns, messages, prompt_of, response_of, turn_fields, without_response
+from preftune.data.formats.turns import (
+    Prompt,
+    as_turns,
+    last_turns,
+    messages,
+    prompt_of,
+    response_of,
+    turn_fields,
+    without_response,
+)
 from preftune.data.reasons import RowError
 from preftune.data.records import Example, Message
 
@@ -42,7 +51,9 @@ def swift_preference(row: Row) -> Example:
     if not _alone(_alternatives(rejected)):
         return _preferred(row, (), used, turns, rejected)
     prompt, chosen = last_turns([messages(turns)])
-    return ranking(row, prompt, chosen, [response_of(reply) for reply in _alternatives(rejected)], used, meta=turn_fields(turns))
+    return ranking(
+        row, prompt, chosen, [response_of(reply) for reply in _alternatives(rejected)], used, meta=turn_fields(turns)
+    )
 
 
 def are_conversations(row: Row) -> bool:
@@ -70,7 +81,10 @@ def _preferred(row: Row, prompt: Prompt, used: Sequence[str], chosen: Any, rejec
         return ranking(row, prompt, chosen, rejected, used)
     opening, responses = last_turns([messages(reply) for reply in (*better, *worse)])
     turns = as_turns(prompt)
-    repeated = (*opening, Message("assistant", responses[0].text, responses[0].extra))  # ultrafeedback_binarized gives the prompt twice
+    repeated = (
+        *opening,
+        Message("assistant", responses[0].text, responses[0].extra),
+    )  # ultrafeedback_binarized gives the prompt twice
     if all(turn in repeated for turn in turns):
         whole = opening
     else:

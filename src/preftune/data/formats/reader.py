@@ -43,8 +43,17 @@ _Record = Callable[[Any], list[Example | Dropped]]
 def about_turns(examples: Sequence[Example]) -> list[str]:
     """Lines about turns that are read but not learned."""
     later = sum(any(LATER in response.meta for response in example.responses) for example in examples)
-    marked = sum(turn.extra.get("weight") == 0 for example in examples if not isinstance(example.prompt, str) for turn in example.prompt)
-    lines = [t("Turns after the last response are left out, in {n:,} of {all:,} records.", later, len(examples))] if later else []
+    marked = sum(
+        turn.extra.get("weight") == 0
+        for example in examples
+        if not isinstance(example.prompt, str)
+        for turn in example.prompt
+    )
+    lines = (
+        [t("Turns after the last response are left out, in {n:,} of {all:,} records.", later, len(examples))]
+        if later
+        else []
+    )
     return lines + ([t("Assistant turns that are marked as not to be learned: {n:,}.", marked)] if marked else [])
 
 
@@ -83,7 +92,9 @@ def account(how: Reading, rows: SampledRows, *, responses: bool = True) -> Accou
             unused += (f"{key} of {name}" for key in _unused_keys(record, name, with_value))
         elif name != "meta" and not any(_is_repeated(row[name], record(row)[-1]) for row in with_value):
             unused.append(name)
-    unsure = unused or any(field.startswith("winner.") for field in used.values())  # columns that may be of several people
+    unsure = unused or any(
+        field.startswith("winner.") for field in used.values()
+    )  # columns that may be of several people
     asked = questions({field: column for column, field in used.items()}, unused, rows.rows) if unsure else ()
     return Account(used, tuple(unused), tuple(asked))
 
@@ -109,7 +120,9 @@ def _unused_keys(record: _Record, name: str, rows: Sequence[Mapping[str, Any]]) 
     """The keys of turns that change nothing, such as a time."""
     turns = [turn for row in rows if isinstance(row[name], list) for turn in row[name] if isinstance(turn, Mapping)]
     for key in dict.fromkeys(key for turn in turns for key, value in turn.items() if not _is_empty(value)):
-        without = ({**row, name: [_less(turn, key) for turn in row[name]]} for row in rows if isinstance(row[name], list))
+        without = (
+            {**row, name: [_less(turn, key) for turn in row[name]]} for row in rows if isinstance(row[name], list)
+        )
         if not any(_differs(record, row, less) for row, less in zip(rows, without)):
             yield str(key)
 
@@ -170,12 +183,20 @@ def read(
     files, parts = sources(source, merge_splits=is_legacy), list[tuple[str, Dataset]]()
     for file in files:
         left = None if limit is None else max(0, limit - sum(part.rows for _, part in parts))
-        part = _read_file(file, chosen, left, columns, prompts, images, read_as.get(file.name), revision) if left != 0 else None
+        part = (
+            _read_file(file, chosen, left, columns, prompts, images, read_as.get(file.name), revision)
+            if left != 0
+            else None
+        )
         if part is not None:
             parts.append((file.name, part))
     if not parts:
         notices = [line for file in files for line in file.notices()]  # a filter may hide all
-        raise UserError("there are no rows", where=", ".join(file.name for file in files[:3]), fix=" ".join(notices) or "Check the file")
+        raise UserError(
+            "there are no rows",
+            where=", ".join(file.name for file in files[:3]),
+            fix=" ".join(notices) or "Check the file",
+        )
     given = [source] if isinstance(source, str | Path | DataSource) else source
     name = ", ".join(part.name if isinstance(part, DataSource) else str(part) for part in given)
     dataset = replace(joined([part for _, part in parts]), hashes={name: sha256(files)})
@@ -224,19 +245,31 @@ def _read_file(
         if (completed := add_late_labels(how, late_columns, reread)) is not None:
             how, parsed = completed, _parse_rows(reread(), completed, file.name, prompts, images)
     examples, dropped, sample = parsed.examples, parsed.dropped, parsed.sample
-    joins = lambda column: any(repr(column) in line for line in about_rows)  # what joined the rows changes no record any more
+    joins = lambda column: any(
+        repr(column) in line for line in about_rows
+    )  # what joined the rows changes no record any more
     columns_used = account(how, sample, responses=not prompts).reading(joins)
     if name := twice(columns_used):
-        raise UserError(t("two columns are called {name!r}", name), where=file.name, fix="Give each column a name of its own")
+        raise UserError(
+            t("two columns are called {name!r}", name), where=file.name, fix="Give each column a name of its own"
+        )
     if not prompts:
         columns_used = report_unread_labels(columns_used, how, sample.rows, parsed.unread_labels)
     if parsed.split_rows:
         text = "Conversations with rated answers: {n:,}. Each of their answers is a record of its own, and is counted as a row."
         columns_used += Account(questions=(t(text, parsed.split_rows),))
-    about_texts = "" if chosen or how.format.prompts or not columns_used.unused else "Each text is learned as it is, without a prompt."
-    notices = Account(questions=(*file.notices(), *about_rows, *filter(None, (how.judgements.about, how.about, about_texts))))
+    about_texts = (
+        ""
+        if chosen or how.format.prompts or not columns_used.unused
+        else "Each text is learned as it is, without a prompt."
+    )
+    notices = Account(
+        questions=(*file.notices(), *about_rows, *filter(None, (how.judgements.about, how.about, about_texts)))
+    )
     known: ReadAs = {"reading": how.as_json() | {"joined": bool(about_rows)}, "records": records_hash(examples)}
-    return Dataset(tuple(examples), how.format.name, tuple(dropped), read_as={file.name: known}, account=columns_used + notices)
+    return Dataset(
+        tuple(examples), how.format.name, tuple(dropped), read_as={file.name: known}, account=columns_used + notices
+    )
 
 
 @dataclass
@@ -250,7 +283,9 @@ class _ParsedRows:
     unread_labels: Counter[str] = field(default_factory=Counter)
 
 
-def _parse_rows(rows: Iterable[SourceRow], how: Reading, name: str, prompts: bool, images: bool | Literal["named"]) -> _ParsedRows:
+def _parse_rows(
+    rows: Iterable[SourceRow], how: Reading, name: str, prompts: bool, images: bool | Literal["named"]
+) -> _ParsedRows:
     parsed = _ParsedRows()
     for where, row in rows:
         outcomes = how.records(row, where, responses=not prompts)
@@ -289,14 +324,18 @@ def _found(image: str, folder: Path) -> str:
         raise RowError("bad_image", f"there is no file {image[:200]}") from None
 
 
-def _reading(first: Sequence[SourceRow], name: str, chosen: Format | None, columns: Columns | None, prompts: bool) -> Reading:
+def _reading(
+    first: Sequence[SourceRow], name: str, chosen: Format | None, columns: Columns | None, prompts: bool
+) -> Reading:
     """How to read a file that begins with these rows."""
     if isinstance(first[0].row, Example):
         return Reading(named("preftune"))
     sound = [row.row for row in first if not isinstance(row.row, RowError)]
     if not sound and chosen is None:
         error = first[0].row
-        raise UserError(t("none of the first rows can be read: {error}", error), where=first[0].where, fix=advice(error.reason))
+        raise UserError(
+            t("none of the first rows can be read: {error}", error), where=first[0].where, fix=advice(error.reason)
+        )
     return reading(sound, name, chosen=chosen, columns=columns, prompts=prompts)
 
 
@@ -335,7 +374,9 @@ def _prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
     """
     best = {} if is_legacy else find_best_responses(dataset.examples)
     unique: dict[str, Example] = {}
-    names = dict.fromkeys(name for example in dataset.examples for name in example.meta)  # a reward function gets every column
+    names = dict.fromkeys(
+        name for example in dataset.examples for name in example.meta
+    )  # a reward function gets every column
     for number, example in enumerate(dataset.examples):
         answer = example.reference_answer
         if answer is None and len(example.responses) == 1 and example.responses[0].label is not False:
@@ -344,7 +385,11 @@ def _prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
         meta = {**names, **example.meta}
         bare = replace(example, responses=(), comparisons=(), annotator=None, reference_answer=answer, meta=meta)
         name = record_id(bare)
-        if every_row and name in unique and (len(example.responses) < 2 or any(example.meta.get(words) for words in IN_WORDS)):
+        if (
+            every_row
+            and name in unique
+            and (len(example.responses) < 2 or any(example.meta.get(words) for words in IN_WORDS))
+        ):
             name = f"{name}-{number}"
         unique.setdefault(name, replace(bare, id=name))
     return replace(dataset, examples=tuple(unique.values()))
@@ -358,12 +403,23 @@ def _require_usable(dataset: Dataset, on_error: OnError) -> None:
         return
     counts, first = dataset.dropped_by_reason(), dataset.dropped[0]
     what = meaning(first.reason) + (f" ({first.detail})" if first.detail else "")
-    reasons = listed((t("{n:,} {reason}: {places}", n, reason, _places(dataset.places(reason))) for reason, n in counts.items()), "; ")
-    unusable = t("{n:,} of {all:,} rows ({format}) cannot be used: {reasons}", len(dataset.dropped), dataset.rows, dataset.format, reasons)
+    reasons = listed(
+        (t("{n:,} {reason}: {places}", n, reason, _places(dataset.places(reason))) for reason, n in counts.items()),
+        "; ",
+    )
+    unusable = t(
+        "{n:,} of {all:,} rows ({format}) cannot be used: {reasons}",
+        len(dataset.dropped),
+        dataset.rows,
+        dataset.format,
+        reasons,
+    )
     fixes = listed((t(REASONS[reason].fix) for reason in counts), "; ")
     skip = t(", or {skip}", SKIP) if dataset.examples and not unclear else ""
     kind = OnlyPrompts if not dataset.examples and counts.keys() == {"no_response"} else UserError
-    raise kind(t("{what}. {unusable}", what, unusable), where=first.where, fix=t("To fix this: {fixes}{skip}", fixes, skip))
+    raise kind(
+        t("{what}. {unusable}", what, unusable), where=first.where, fix=t("To fix this: {fixes}{skip}", fixes, skip)
+    )
 
 
 def _places(places: Sequence[str]) -> str:

@@ -30,10 +30,14 @@ from preftune.language import listed, t
 
 _ASKED = ("prompt", "question", "instruction", "input", "query", "problem", "context")
 _PAIRS = (
-    ("chosen", "rejected"), ("chosen_response", "rejected_response"), ("response_chosen", "response_rejected"),
-    ("response", "rejected_response"), ("human_edited_response", "model_response"), ("pos_resp", "neg_resp"),
+    ("chosen", "rejected"),
+    ("chosen_response", "rejected_response"),
+    ("response_chosen", "response_rejected"),
+    ("response", "rejected_response"),
+    ("human_edited_response", "model_response"),
+    ("pos_resp", "neg_resp"),
     ("best_answer", "incorrect_answers"),
-)  # fmt: skip
+)
 LAYOUTS: tuple[Columns, ...] = (
     *({"prompt": asked, "chosen": good, "rejected": bad} for good, bad in _PAIRS for asked in _ASKED),
     {"conversations": "trajectory", "chosen": "chosen", "rejected": "rejected"},  # UltraInteract
@@ -44,12 +48,16 @@ LAYOUTS: tuple[Columns, ...] = (
         for said in ("responses", "generations", "completions", "candidates", "samples", "outputs", "answers")
         for scores in ("scores", "ratings", "rating", "rewards")
     ),
-    *({"chosen": f"chosen_{name}", "rejected": f"rejected_{name}"} for name in ("messages", "conversations")),  # LLaMA-Factory, torchtune
+    *(
+        {"chosen": f"chosen_{name}", "rejected": f"rejected_{name}"} for name in ("messages", "conversations")
+    ),  # LLaMA-Factory, torchtune
     {"prompt": "question", "chosen": "response_j", "rejected": "response_k"},  # Stack Exchange
     {"instruction": "instruction", "input": "context", "output": "response"},  # Dolly
     *({"instruction": "instruction", "output": name} for name in ("response", "generation")),
     {"question": "prompt", "answer": "answer"},
-    *({"question": asked, "answer": "solution", "reference_answer": "answer"} for asked in ("question", "problem")),  # LIMO, OpenR1
+    *(
+        {"question": asked, "answer": "solution", "reference_answer": "answer"} for asked in ("question", "problem")
+    ),  # LIMO, OpenR1
     {"question": "problem", "answer": "solution"},
     {"question": "problem", "answer": "answer"},
     *({"prompt": name, "completion": "response"} for name in ("prompt", "question", "query")),
@@ -71,9 +79,20 @@ _PROMPT_LAYOUTS: tuple[Columns, ...] = (
 
 _ANSWERS = ("reference_answer", "ground_truth", "expected_answer", "solution")
 _BESIDE = (
-    "score", "rating", "reward", "rank", "label", "annotator", "strength", "seconds", "images", "tools", "history", "system",
+    "score",
+    "rating",
+    "reward",
+    "rank",
+    "label",
+    "annotator",
+    "strength",
+    "seconds",
+    "images",
+    "tools",
+    "history",
+    "system",
     "system_prompt",
-)  # fmt: skip
+)
 _OF_LAYOUTS = (column.partition(".")[0] for known in (*LAYOUTS, *_PROMPT_LAYOUTS) for column in known.values())
 _SPELLINGS = {plain_name(name): name for name in reversed([*FIELDS, *_OF_LAYOUTS, *_BESIDE, *_ANSWERS, "winner"])}
 """Names of columns that formats know, by their plain spelling."""
@@ -128,23 +147,51 @@ def _fits(row: Any, columns: Columns) -> bool:
 
 
 _LISTS = {
-    "responses", "completions", "answers", "outputs", "generations", "candidates", "samples", "choices", "history", "loss_mask", "scores",
-    "ratings", "rewards", "ranks", "labels", "conversation", "conversations", "messages",
-}  # fmt: skip
+    "responses",
+    "completions",
+    "answers",
+    "outputs",
+    "generations",
+    "candidates",
+    "samples",
+    "choices",
+    "history",
+    "loss_mask",
+    "scores",
+    "ratings",
+    "rewards",
+    "ranks",
+    "labels",
+    "conversation",
+    "conversations",
+    "messages",
+}
 """Columns that hold lists by their names."""
 
 
 def lists_in(rows: Sequence[Any]) -> frozenset[str]:
     """The columns with texts that are lists or conversations: CSV files hold them as a program prints them, `[{'role': 'user', ...}]`."""
-    texts = ((name, value) for row in rows if isinstance(row, Mapping) for name, value in row.items() if isinstance(value, str))
+    texts = (
+        (name, value)
+        for row in rows
+        if isinstance(row, Mapping)
+        for name, value in row.items()
+        if isinstance(value, str)
+    )
     return frozenset(name for name, text in texts if as_list(name, text) is not text)
 
 
 def as_list(name: str, text: str) -> Any:
     """The list that a text writes. Answers that are JSON stay text: only conversations, and columns of lists by their name, are meant."""
     value = structure(text)
-    value = [value] if isinstance(value, Mapping) and {"role", "content"} <= value.keys() else value  # an answer as an API sends it
-    return value if are_turns(value) or (isinstance(value, list) and value and plain_name(name).rpartition("_")[2] in _LISTS) else text
+    value = (
+        [value] if isinstance(value, Mapping) and {"role", "content"} <= value.keys() else value
+    )  # an answer as an API sends it
+    return (
+        value
+        if are_turns(value) or (isinstance(value, list) and value and plain_name(name).rpartition("_")[2] in _LISTS)
+        else text
+    )
 
 
 def require(columns: Columns, rows: Sequence[Any], where: str) -> None:
@@ -153,7 +200,10 @@ def require(columns: Columns, rows: Sequence[Any], where: str) -> None:
         if not is_known(name):
             near = difflib.get_close_matches(name, _SPELLINGS.values(), n=1)
             guess = t("Did you mean {near}? ", near[0]) if near else ""
-            what, fix = t("{field!r} is no field of a known format", name), guess + t("Known: {names}", ", ".join(FIELDS))
+            what, fix = (
+                t("{field!r} is no field of a known format", name),
+                guess + t("Known: {names}", ", ".join(FIELDS)),
+            )
             raise UserError(what, where="--columns", fix=fix)
         if all(isinstance(renamed(row, {name: column}), RowError) for row in rows):
             names = ", ".join(dict.fromkeys(name for row in rows if isinstance(row, Mapping) for name in row))
@@ -173,8 +223,14 @@ def described_columns(file: str) -> Columns:
     except (OSError, ValueError):
         return {}
     for entry in entries.values() if isinstance(entries, Mapping) else ():
-        if isinstance(entry, Mapping) and entry.get("file_name") == path.name and isinstance(entry.get("columns"), Mapping):
-            return {OF_LLAMAFACTORY.get(field, field): str(column) for field, column in entry["columns"].items() if column}
+        if (
+            isinstance(entry, Mapping)
+            and entry.get("file_name") == path.name
+            and isinstance(entry.get("columns"), Mapping)
+        ):
+            return {
+                OF_LLAMAFACTORY.get(field, field): str(column) for field, column in entry["columns"].items() if column
+            }
     return {}
 
 
@@ -186,22 +242,33 @@ _OF_TOOLS = {
     "Potato": ({"instance_id_to_label_to_value"},),
     "Label Studio": ({"data", "annotations"}, {"data", "completions"}, {"annotator", "annotation_id", "lead_time"}),
     "Argilla": ({"fields", "responses"}, {"_server_id"}),
-    DATA_SET: ({"source", "target", "system", "rater", "category", "severity"}, {"question", "prediction 1", "feedback", "preference"}),
+    DATA_SET: (
+        {"source", "target", "system", "rater", "category", "severity"},
+        {"question", "prediction 1", "feedback", "preference"},
+    ),
 }
 """Columns of exports with what annotators said; the last ones are those of MQM and of Fine-grained RLHF."""
 
 
 def tool_of(row: Mapping[str, Any]) -> str:
     """The tool whose export this row is from; empty for other rows."""
-    if tool := next((tool for tool, exports in _OF_TOOLS.items() if any(columns <= row.keys() for columns in exports)), ""):
+    if tool := next(
+        (tool for tool, exports in _OF_TOOLS.items() if any(columns <= row.keys() for columns in exports)), ""
+    ):
         return tool
-    return "Argilla" if any(name.endswith(".responses.users") or is_of_argilla_1(value) for name, value in row.items()) else ""
+    return (
+        "Argilla"
+        if any(name.endswith(".responses.users") or is_of_argilla_1(value) for name, value in row.items())
+        else ""
+    )
 
 
 def is_of_argilla_1(value: Any) -> bool:
     """Whether a column has the answers to a question as Argilla 1 wrote them."""
     said = isinstance(value, list) and value
-    return bool(said) and all(isinstance(answer, Mapping) and {"user_id", "value", "status"} <= answer.keys() for answer in value)
+    return bool(said) and all(
+        isinstance(answer, Mapping) and {"user_id", "value", "status"} <= answer.keys() for answer in value
+    )
 
 
 class OnlyPrompts(UserError):
@@ -232,9 +299,15 @@ class Reading:
         """All that `from_json` needs to read the same file in the same way."""
         scales = {field: list(scale) for field, scale in self.judgements.scales.items()}
         return {
-            "format": self.format.name, "columns": dict(self.columns), "given": self.given, "lists": sorted(self.lists),
-            "judgements": dict(self.judgements.columns), "scales": scales, "models": dict(self.models), "revision": self.revision,
-        }  # fmt: skip
+            "format": self.format.name,
+            "columns": dict(self.columns),
+            "given": self.given,
+            "lists": sorted(self.lists),
+            "judgements": dict(self.judgements.columns),
+            "scales": scales,
+            "models": dict(self.models),
+            "revision": self.revision,
+        }
 
     @classmethod
     def from_json(cls, known: Mapping[str, Any]) -> Reading:
@@ -242,7 +315,15 @@ class Reading:
         judgements = Judgements(known["judgements"], {field: Scale(*scale) for field, scale in known["scales"].items()})
         form = (FORMATS | PROMPT_FORMATS)[known["format"]]
         revision = known.get("revision", legacy.LEGACY_REVISION)
-        return cls(form, known["columns"], known["given"], frozenset(known["lists"]), judgements, known["models"], revision=revision)
+        return cls(
+            form,
+            known["columns"],
+            known["given"],
+            frozenset(known["lists"]),
+            judgements,
+            known["models"],
+            revision=revision,
+        )
 
     @property
     def is_legacy(self) -> bool:
@@ -251,7 +332,11 @@ class Reading:
 
     def row(self, row: Any) -> Any:
         """The row as the format expects it."""
-        if isinstance(row, Mapping) and not _SEEN.isdisjoint(row) and (seen := [name for name in row if name in _SEEN and row[name]]):
+        if (
+            isinstance(row, Mapping)
+            and not _SEEN.isdisjoint(row)
+            and (seen := [name for name in row if name in _SEEN and row[name]])
+        ):
             return RowError("has_video", ", ".join(seen))
         row = _parsed(row, self.lists)
         judged = self.judgements.columns
@@ -288,22 +373,40 @@ class Reading:
         return named.get(column) or named.get(name, name)
 
 
-_ORDINARY = frozenset({
-    "hh", "question-answer", "alpaca", "alpaca-preference", "trl-completion", "trl-preference", "trl-unpaired", "advertisegen",
-    "plain-text", "prompts", "prompts-question", "prompts-alpaca",
-})  # fmt: skip
+_ORDINARY = frozenset(
+    {
+        "hh",
+        "question-answer",
+        "alpaca",
+        "alpaca-preference",
+        "trl-completion",
+        "trl-preference",
+        "trl-unpaired",
+        "advertisegen",
+        "plain-text",
+        "prompts",
+        "prompts-question",
+        "prompts-alpaca",
+    }
+)
 """Formats whose columns have ordinary names: a table can have these and others that count too."""
 _SPOKEN = {"user": "prompt", "assistant": "completion"}
 _SEEN = frozenset({"video", "videos", "audio", "audios"})
 """Columns with what no model here sees or hears."""
 
 
-def reading(rows: Sequence[Any], where: str, *, chosen: Format | None, columns: Columns | None, prompts: bool) -> Reading:
+def reading(
+    rows: Sequence[Any], where: str, *, chosen: Format | None, columns: Columns | None, prompts: bool
+) -> Reading:
     """How to read a file that begins with these rows: in a published format that has all of their texts, else as a table.
 
     `columns` are those that the user named: they stay what they are. Raises UserError where it is not clear what the columns are.
     """
-    typed, given, verdict = [row for row in rows if isinstance(row, Mapping)], bool(columns), (columns or {}).get("winner", "")
+    typed, given, verdict = (
+        [row for row in rows if isinstance(row, Mapping)],
+        bool(columns),
+        (columns or {}).get("winner", ""),
+    )
     if columns:
         columns = {_SPOKEN.get(field, field): column for field, column in as_typed(columns, rows).items()}
         require(columns, rows, where)
@@ -319,7 +422,11 @@ def reading(rows: Sequence[Any], where: str, *, chosen: Format | None, columns: 
         rows = _sound(renamed(row, renames) for row in rows)
         published = next(filter(None, _formats_of(rows, prompts)), None)
     table = replace(read_table(typed, columns or {}), verdict=verdict)
-    if not chosen and table.is_complete(prompts=prompts) and not _has_all(published, typed, table, columns or renames, prompts=prompts):
+    if (
+        not chosen
+        and table.is_complete(prompts=prompts)
+        and not _has_all(published, typed, table, columns or renames, prompts=prompts)
+    ):
         return _by_columns(table, typed, lists)
     form = chosen or recognise(rows, where, prompts=prompts, typed=typed)
     if chosen and form.name == table.format and not any(map(form.recognise, rows)):
@@ -333,7 +440,9 @@ def _without(columns: Columns, judgements: Judgements) -> Columns:
     return {field: column for field, column in columns.items() if field not in judgements.columns}
 
 
-def _has_all(form: Format | None, typed: Sequence[Any], table: TableReading, columns: Columns, *, prompts: bool) -> bool:
+def _has_all(
+    form: Format | None, typed: Sequence[Any], table: TableReading, columns: Columns, *, prompts: bool
+) -> bool:
     """Whether a published format reads the prompt and every response that the table has. `columns` are those that were renamed for it."""
     if form is not None and form.name == "two-responses" and "winner" in columns:
         return False  # the user names another verdict than the published one
@@ -419,23 +528,42 @@ def recognise(rows: Sequence[Any], where: str, *, prompts: bool = False, typed: 
         what = "each column is a question with its responses, and each row what a person chose"
         raise UserError(what, where=where, fix=_IMPORT)
     if not own:
-        raise UserError("no row is a JSON object with fields", where=where, fix='Write each row as {"field": value, ...}')
+        raise UserError(
+            "no row is a JSON object with fields", where=where, fix='Write each row as {"field": value, ...}'
+        )
     first, names = own[0], list(dict.fromkeys(name for row in own for name in row))
-    learn_text = t(". To learn the text as it is, set data.format=plain-text") if isinstance(spelled(first).get("text"), str) else ""
+    learn_text = (
+        t(". To learn the text as it is, set data.format=plain-text")
+        if isinstance(spelled(first).get("text"), str)
+        else ""
+    )
     if message := columns_of_message(first):
         speaker, text = message
-        what = t("each row is a message of somebody ({speaker!r}: {text!r}), and not a prompt with its response", speaker, text)
+        what = t(
+            "each row is a message of somebody ({speaker!r}: {text!r}), and not a prompt with its response",
+            speaker,
+            text,
+        )
         fix = "If it is a chat, write user or assistant in {column!r}, and the same number in `conversation` for all messages of one"
         fix = t(fix, speaker)
         raise UserError(what, where=where, fix=fix + learn_text)
     if any(form.recognise(row) for form in PROMPT_FORMATS.values() for row in rows[:1]) or layout(rows, prompts=True):
-        fix = t("Use them with an online method such as grpo. If a column holds responses, name it, e.g. {columns}", proposals(own))
+        fix = t(
+            "Use them with an online method such as grpo. If a column holds responses, name it, e.g. {columns}",
+            proposals(own),
+        )
         if len(names) == 1:
-            fix += t(". To learn the text itself, as in continued pretraining: {columns}", as_option({"text": names[0]}))
+            fix += t(
+                ". To learn the text itself, as in continued pretraining: {columns}", as_option({"text": names[0]})
+            )
         raise OnlyPrompts("the rows are prompts without responses", where=where, fix=fix)
     if plain_name(names[0]) in column_names("form"):
         fix = t("Write what was judged in rows: prompt, response_a, response_b, annotator and winner")
-        raise UserError(t("these are the answers to a form, with the columns {names}", ", ".join(names)), where=where, fix=fix + learn_text)
+        raise UserError(
+            t("these are the answers to a form, with the columns {names}", ", ".join(names)),
+            where=where,
+            fix=fix + learn_text,
+        )
     fix = t("Say what they are, e.g. {columns}", proposals(own))
     if looks_like_a_row(names):
         fix = t("If this is the first record, write a row with names above it, such as prompt,response. {fix}", fix)

@@ -42,7 +42,9 @@ def has_objects(row: Row) -> bool:
     lists = [items for name in column_names("responses") if isinstance(items := row.get(name), list) and items]
     are_judged = lambda items: all(isinstance(item, Mapping) and not about.isdisjoint(item) for item in items)
     have_texts = lambda items: any(all(isinstance(item.get(name), str | list) for item in items) for name in _TEXTS)
-    return not {*column_names("prompt")}.isdisjoint(row) and any(are_judged(items) and have_texts(items) for items in lists)
+    return not {*column_names("prompt")}.isdisjoint(row) and any(
+        are_judged(items) and have_texts(items) for items in lists
+    )
 
 
 def listed(row: Row) -> Example:
@@ -65,7 +67,9 @@ def listed(row: Row) -> Example:
     elif used == ("messages",):
         prompt = without_response(as_turns(prompt), replies)
     scores = next((name for name in _LISTED_SCORES if isinstance(row.get(name), list)), "scores")
-    return example(row, prompt, judged(replies, scores=row.get(scores), ranks=row.get("ranks")), (column, *used, scores, "ranks"))
+    return example(
+        row, prompt, judged(replies, scores=row.get(scores), ranks=row.get("ranks")), (column, *used, scores, "ranks")
+    )
 
 
 def _reply(item: Any, asked: Any) -> Response:
@@ -75,7 +79,9 @@ def _reply(item: Any, asked: Any) -> Response:
     text = next((name for name in _TEXTS if name in item), None)
     if text is None:
         raise RowError("missing_field", "a response without its text")
-    more = {name: value for name, value in item.items() if name not in (text, "model", *_RANKS, *_SCORES, *_WHOLE) and value}
+    more = {
+        name: value for name, value in item.items() if name not in (text, "model", *_RANKS, *_SCORES, *_WHOLE) and value
+    }
     response = replace(response_of(item[text], asked), label=read_turn_feedback(item).label, meta=more)
     return by_model(response, item.get("model"))
 
@@ -95,7 +101,9 @@ _WHOLE = {"overall_score": "overall", "fine-grained_score": "fine_grained"}
 def _points(item: Mapping[str, Any]) -> Any:
     """The score of an object; of UltraFeedback's those by aspect."""
     ratings = {name: item.get(column) for column, name in _WHOLE.items()} | dict(item.get("annotations") or {})
-    known = {name: score(rating.get("Rating") if isinstance(rating, Mapping) else rating) for name, rating in ratings.items()}
+    known = {
+        name: score(rating.get("Rating") if isinstance(rating, Mapping) else rating) for name, rating in ratings.items()
+    }
     by_aspect = {name: value for name, value in known.items() if value is not None}
     return by_aspect or next((item[name] for name in _SCORES if name in item), None)
 
@@ -103,7 +111,10 @@ def _points(item: Mapping[str, Any]) -> Any:
 def pro(row: Row) -> Example:
     """PRO: a prefix, a suffix and a reward for each response. A prefix is a text, or a list of texts to join."""
     prefixes, suffixes, rewards = (need_list(value, name) for value, name in zip(need(row, *_PRO), _PRO, strict=True))
-    prompts = ["".join(prefix) if isinstance(prefix, list) and all(isinstance(p, str) for p in prefix) else prefix for prefix in prefixes]
+    prompts = [
+        "".join(prefix) if isinstance(prefix, list) and all(isinstance(p, str) for p in prefix) else prefix
+        for prefix in prefixes
+    ]
     if len(prompts) != len(suffixes):
         raise RowError("wrong_response_count", f"{len(prompts)} prefixes and {len(suffixes)} suffixes")
     if any(prompt != prompts[0] for prompt in prompts):
@@ -199,7 +210,9 @@ PUBLISHED = (
     PairColumns("instruction", "output_1", "output_2", ("preference",), _probability),  # AlpacaEval
     PairColumns("input", "output_1", "output_2", ("label",), _choice(1, 2)),  # LLMBar
     PairColumns("prompt", "response 1", "response 2", ("label",), _choice(0, 1)),  # Auto-J
-    PairColumns("instruction", "response1", "response2", ("annotator1", "annotator2", "annotator3"), _choice(1, 2)),  # PandaLM
+    PairColumns(
+        "instruction", "response1", "response2", ("annotator1", "annotator2", "annotator3"), _choice(1, 2)
+    ),  # PandaLM
     PairColumns("context", "response1", "response2", ("overall_preference",), _strength),  # HelpSteer3
     PairColumns("prompt", "response_1", "response_2", ("preference_strength",), _strength),  # HelpSteer2
     PairColumns("prompt", "response_0", "response_1", ("better_response_id",), _choice(0, 1)),  # PKU-SafeRLHF
@@ -220,7 +233,9 @@ def published_columns(columns: frozenset[str]) -> PairColumns | None:
 def _models(row: Row) -> tuple[Any, Any]:
     """The models that wrote the responses: AlpacaEval's `generator_1`, Arena's `model_a`, PandaLM's `cmp_key` as "one_other"."""
     first, _, second = str(row.get("cmp_key") or "").partition("_")
-    return row.get("generator_1") or row.get("model_a") or first or None, row.get("generator_2") or row.get("model_b") or second or None
+    return row.get("generator_1") or row.get("model_a") or first or None, row.get("generator_2") or row.get(
+        "model_b"
+    ) or second or None
 
 
 def compared(row: Row) -> Example:
@@ -263,14 +278,23 @@ def _table_row(row: Row) -> Example:
     if len(names) < 2:
         raise RowError("missing_field", "two responses")
     prompt, used = prompt_in(row)
-    fields = {what: [row.get(f"{what}_{name}") for name in names] for what in ("response", "model", "score", "rank", "votes", "label")}
-    replies = [response_of(text, field=f"response_{name}") for name, text in zip(names, fields["response"], strict=True)]
+    fields = {
+        what: [row.get(f"{what}_{name}") for name in names]
+        for what in ("response", "model", "score", "rank", "votes", "label")
+    }
+    replies = [
+        response_of(text, field=f"response_{name}") for name, text in zip(names, fields["response"], strict=True)
+    ]
     replies = list(map(by_model, replies, fields["model"]))
     responses = judged(replies, scores=fields["score"], ranks=fields["rank"])
     if all(response.score is None for response in responses):
         rated = [{attribute: score(row.get(f"{attribute}_{name}")) for attribute in ATTRIBUTES} for name in names]
-        by_attribute = [{attribute: value for attribute, value in ratings.items() if value is not None} or None for ratings in rated]
-        responses = [replace(response, score=ratings) for response, ratings in zip(responses, by_attribute, strict=True)]
+        by_attribute = [
+            {attribute: value for attribute, value in ratings.items() if value is not None} or None for ratings in rated
+        ]
+        responses = [
+            replace(response, score=ratings) for response, ratings in zip(responses, by_attribute, strict=True)
+        ]
     texts, models = tuple(response.text for response in responses), tuple(fields["model"])
     verdict, strength = row.get("winner"), score(row.get("strength", row.get("margin")))
     if on_screen(verdict, names, row):
@@ -281,18 +305,31 @@ def _table_row(row: Row) -> Example:
     if isinstance(verdict, str) and (places := ranks(verdict, names)):
         responses = [replace(response, rank=place) for response, place in zip(responses, places, strict=True)]
         verdict = None
-    responses = [replace(r, label=truth(value) if is_truth(value) else None) for r, value in zip(responses, fields["label"], strict=True)]
+    responses = [
+        replace(r, label=truth(value) if is_truth(value) else None)
+        for r, value in zip(responses, fields["label"], strict=True)
+    ]
     votes, ties = [_vote(value) for value in fields["votes"]], _vote(row.get("votes_tie"))
     comparisons = [] if is_skip(verdict) else _won(best(verdict, names, texts, models), len(names), strength)
     if not is_missing(row.get("loser")):
-        comparisons += [one for one in _won(worst(row["loser"], names, texts, models), len(names), worst=True) if one not in comparisons]
+        comparisons += [
+            one
+            for one in _won(worst(row["loser"], names, texts, models), len(names), worst=True)
+            if one not in comparisons
+        ]
     if len(votes) == 2 and None in fields["votes"] and any(map(is_truth, fields["votes"])):  # `Is A better?`
         votes = [1 - sum(votes) if value is None else vote for value, vote in zip(fields["votes"], votes, strict=True)]
     if not comparisons and len(votes) == 2 and any((*votes, ties)):
         comparisons = [Comparison(0, 1, (votes[0] + ties / 2) / (sum(votes) + ties))]
-    said = {field.removeprefix("winner."): vote for field, vote in row.items() if field.startswith("winner.") and not is_skip(vote)}
+    said = {
+        field.removeprefix("winner."): vote
+        for field, vote in row.items()
+        if field.startswith("winner.") and not is_skip(vote)
+    }
     for judge, vote in said.items():
-        comparisons += [replace(comparison, annotator=judge) for comparison in _won(best(vote, names, texts, models), len(names))]
+        comparisons += [
+            replace(comparison, annotator=judge) for comparison in _won(best(vote, names, texts, models), len(names))
+        ]
     if any(map(is_both_bad, (row.get("winner"), *said.values()))):
         responses = _bad(responses)
     of_each = (f"{what}_{name}" for what in (*fields, *ATTRIBUTES) for name in names)
@@ -378,7 +415,11 @@ def rated(row: Row) -> Example:
     """HelpSteer: one response with a rating for each attribute."""
     prompt, response = need(row, "prompt", "response")
     known = row.get("score")  # by attribute, if there are several
-    ratings = known if isinstance(known, Mapping) else {name: value for name in _RATINGS if (value := score(row.get(name))) is not None}
+    ratings = (
+        known
+        if isinstance(known, Mapping)
+        else {name: value for name in _RATINGS if (value := score(row.get(name))) is not None}
+    )
     judged = replace(response_of(response), score=ratings or None)
     return example(row, prompt_of(prompt), [judged], ("prompt", "response", "score", *_RATINGS))
 
@@ -409,7 +450,9 @@ def arena(row: Row) -> Example:
         conversations = [in_turn(text for exchange in zip(users, texts) for text in exchange) for texts in replies]
         outcome = (1 + (score(row["winner_model_a"]) or 0) - (score(row["winner_model_b"]) or 0)) / 2
     prompt, responses = last_turns(conversations)
-    named = [by_model(response, row.get(name)) for response, name in zip(responses, ("model_a", "model_b"), strict=True)]
+    named = [
+        by_model(response, row.get(name)) for response, name in zip(responses, ("model_a", "model_b"), strict=True)
+    ]
     if is_both_bad(row.get("winner")):
         named = _bad(named)
     used = (*_ARENA, *_ARENA_CSV, "winner_tie", "model_a", "model_b")
@@ -424,7 +467,9 @@ def _until(turns: tuple[Message, ...], answer: Any) -> tuple[Message, ...]:
 
 def _texts(value: Any) -> list[str]:
     """The turns of one side: a list of texts, written as JSON in Kaggle's table."""
-    return [text_of(text) for text in need_list(structure(value) if isinstance(value, str) else value, "a column of turns")]
+    return [
+        text_of(text) for text in need_list(structure(value) if isinstance(value, str) else value, "a column of turns")
+    ]
 
 
 def webgpt(row: Row) -> Example:
@@ -442,15 +487,22 @@ def summaries(row: Row) -> Example:
     if not isinstance(about, Mapping) or len(need_list(texts, "summaries")) != 2 or choice not in (0, 1):
         raise RowError("wrong_type", "it has no post, no two summaries, or no choice between them")
     if about.get("post"):
-        prompt = f"SUBREDDIT: r/{about.get('subreddit')}\n\nTITLE: {about.get('title')}\n\nPOST: {about['post']}\n\nTL;DR:"
+        prompt = (
+            f"SUBREDDIT: r/{about.get('subreddit')}\n\nTITLE: {about.get('title')}\n\nPOST: {about['post']}\n\nTL;DR:"
+        )
     else:
         prompt = f"Article:\n{text_of(about.get('article'))}\n\nTL;DR:"
     responses = [by_model(Response(text_of(*need(summary, "text"))), summary.get("policy")) for summary in texts]
-    return example(row, prompt, responses, ("info", "summaries", "choice"), comparisons=(Comparison(0, 1, 1.0 - choice),))
+    return example(
+        row, prompt, responses, ("info", "summaries", "choice"), comparisons=(Comparison(0, 1, 1.0 - choice),)
+    )
 
 
 _HASHES = {"_input_hash", "_task_hash", "_view_id", "_session_id"}
-_OF_PRODIGY, _RESPONSES = ("prompt", "question", "instruction", "input", "text"), ("response", "completion", "output", "reply")
+_OF_PRODIGY, _RESPONSES = (
+    ("prompt", "question", "instruction", "input", "text"),
+    ("response", "completion", "output", "reply"),
+)
 
 
 def is_prodigy(row: Row) -> bool:
@@ -462,7 +514,10 @@ def is_prodigy(row: Row) -> bool:
 
 def prodigy(row: Row) -> Example:
     """One response that was accepted or rejected, or several `options` of which some were chosen."""
-    said, used = need(row, "answer")[0], ["answer", "accept", "options", *(name for name in row if name.startswith("_"))]
+    said, used = (
+        need(row, "answer")[0],
+        ["answer", "accept", "options", *(name for name in row if name.startswith("_"))],
+    )
     asked = _first(row, _OF_PRODIGY)
     who = next((str(row[name]) for name in ("_annotator_id", "_session_id") if row.get(name)), None)
     if said == "ignore" or (row.get("options") and (said == "reject" or not row.get("accept"))):
@@ -471,7 +526,9 @@ def prodigy(row: Row) -> Example:
         name = _first(row, _RESPONSES)
         response = Response(response_of(row[name]).text, label=said == "accept")
         return example(row, prompt_of(row[asked]), [response], (*used, asked, name), annotator=who)
-    options = [option if isinstance(option, Mapping) else {"text": option} for option in need_list(row["options"], "options")]
+    options = [
+        option if isinstance(option, Mapping) else {"text": option} for option in need_list(row["options"], "options")
+    ]
     chosen = {str(name) for name in row["accept"]}
     wins = [str(option.get("id", number)) in chosen for number, option in enumerate(options)]
     pairs = [Comparison(i, j, float(wins[i])) for i, j in combinations(range(len(wins)), 2) if wins[i] != wins[j]]

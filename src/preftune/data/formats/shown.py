@@ -22,7 +22,12 @@ def shown_numbers(path: Path, sheet: str) -> dict[tuple[int, int], str]:
     if not zipfile.is_zipfile(path) or path.suffix.lower() not in (".xlsx", ".xlsm"):
         return {}
     book = openpyxl.load_workbook(path, read_only=True, data_only=True)
-    numbers = [cell for row in book[sheet].iter_rows() for cell in row if cell.data_type == "n" and isinstance(cell.value, int | float)]
+    numbers = [
+        cell
+        for row in book[sheet].iter_rows()
+        for cell in row
+        if cell.data_type == "n" and isinstance(cell.value, int | float)
+    ]
     texts = {(cell.row, cell.column - 1): as_shown(cell.value, cell.number_format) for cell in numbers}
     return {place: text for place, text in texts.items() if text is not None}
 
@@ -40,5 +45,8 @@ def as_shown(value: float, code: str) -> str | None:
     number = f"{abs(value) * 100 ** literal.count('%'):{',' if ',' in digits[0] else ''}.{len(decimals)}f}"
     if decimals.endswith("#"):
         number = number[: len(number) - decimals.count("#")] + number[len(number) - decimals.count("#") :].rstrip("0")
-    before, after = (_QUOTED.sub(lambda found: found[1] or found[2] or "", text) for text in (part[: digits.start()], part[digits.end() :]))
+    before, after = (
+        _QUOTED.sub(lambda found: found[1] or found[2] or "", text)
+        for text in (part[: digits.start()], part[digits.end() :])
+    )
     return f"{sign}{before}{number.rstrip('.')}{after}".strip()

@@ -29,7 +29,9 @@ def trl_completion(row: Row, labels: Sequence[str] = ()) -> Example:
     used = ("prompt", "completion")
     if isinstance(completion, list) and len(completion) > 1:
         return _conversation(row, (*as_turns(prompt_of(prompt)), *messages(completion)), used)
-    return single(row, prompt_of(prompt), response_of(_number_as_text(completion), prompt, field="completion"), used, labels)
+    return single(
+        row, prompt_of(prompt), response_of(_number_as_text(completion), prompt, field="completion"), used, labels
+    )
 
 
 def _number_as_text(value: Any) -> Any:
@@ -63,10 +65,17 @@ def _chat_field(row: Row) -> str:
 
 def gemini(row: Row) -> Example:
     """Gemini: `contents`, whose turns have `parts`, and `systemInstruction`."""
-    return chat({"system" if name in ("systemInstruction", "system_instruction") else name: value for name, value in row.items()})
+    return chat(
+        {
+            "system" if name in ("systemInstruction", "system_instruction") else name: value
+            for name, value in row.items()
+        }
+    )
 
 
-def _conversation(row: Row, turns: tuple[Message, ...], used: Sequence[str], meta: Mapping[str, Any] | None = None) -> Example:
+def _conversation(
+    row: Row, turns: tuple[Message, ...], used: Sequence[str], meta: Mapping[str, Any] | None = None
+) -> Example:
     """A record of a whole conversation."""
     return single(row, *conversation(turns), used, ("label", "kto_tag"), meta=meta or {})
 
@@ -128,7 +137,9 @@ def question_answer(row: Row) -> Example:
     prompt = messages(question) if isinstance(question, list) else as_turns(text_of(question))
     answer = text_of(str(answer) if isinstance(answer, int | float) else answer)
     reference = known_answer(row) or _result(answer)
-    return single(row, prompt, Response(answer), ("question", "answer", "reference_answer"), reference_answer=reference or None)
+    return single(
+        row, prompt, Response(answer), ("question", "answer", "reference_answer"), reference_answer=reference or None
+    )
 
 
 def is_worked(row: Row) -> bool:
@@ -202,7 +213,9 @@ _NOT_SAID = ("user_editable_context", "model_editable_context", "thoughts", "rea
 def is_chatgpt(row: Row) -> bool:
     """Whether `mapping` holds messages with their `parent`."""
     nodes = row["mapping"]
-    return isinstance(nodes, Mapping) and any(isinstance(node, Mapping) and {"message", "parent"} <= node.keys() for node in nodes.values())
+    return isinstance(nodes, Mapping) and any(
+        isinstance(node, Mapping) and {"message", "parent"} <= node.keys() for node in nodes.values()
+    )
 
 
 def chatgpt(row: Row) -> Example:
@@ -237,5 +250,7 @@ def _is_said(message: Mapping[str, Any]) -> bool:
 def _text(message: Mapping[str, Any]) -> str | None:
     """The text of a message; None if it has something else, or if it is for a tool or from one."""
     parts = message["content"].get("parts")
-    is_plain = message["author"]["role"] != "tool" and message.get("recipient", "all") == "all" and isinstance(parts, list)
+    is_plain = (
+        message["author"]["role"] != "tool" and message.get("recipient", "all") == "all" and isinstance(parts, list)
+    )
     return "\n".join(parts) if is_plain and all(isinstance(part, str) for part in parts) else None

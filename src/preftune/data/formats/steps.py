@@ -51,7 +51,10 @@ def _each(verdict: Any, count: int) -> list[float | None]:
     labels = need_list(verdict, "labels")
     if len(labels) != count:
         raise RowError("bad_label", f"{len(labels)} labels for {count} steps")
-    return [None if label is None else as_label(score(float(label) if isinstance(label, bool) else label)) for label in labels]
+    return [
+        None if label is None else as_label(score(float(label) if isinstance(label, bool) else label))
+        for label in labels
+    ]
 
 
 def as_label(right: float | None) -> float | None:
@@ -63,7 +66,9 @@ _KNOWN = (
     StepColumns("prompt", "completions", "labels", _each),  # TRL
     StepColumns("input", "steps", "mistake_index", _until_mistake(0)),  # BIG-Bench Mistake
     StepColumns("problem", "student_incorrect_solution", "incorrect_index", _until_mistake(0)),  # StepVerify
-    StepColumns("question", "model_output_steps", "model_output_solution_first_error_step", _until_mistake(1)),  # MR-GSM8K
+    StepColumns(
+        "question", "model_output_steps", "model_output_solution_first_error_step", _until_mistake(1)
+    ),  # MR-GSM8K
     StepColumns("question", "modified_process", "error_steps", _listed),  # PRMBench
 )
 
@@ -76,7 +81,11 @@ def judged(row: Row) -> Example:
     if layout is None:
         raise RowError("missing_field", "steps and their labels")
     texts = [str(text).strip() for text in need_list(row[layout.steps], layout.steps)]
-    steps = [StepLabel(text, label) for text, label in zip(texts, layout.labels(row[layout.verdict], len(texts)), strict=True) if text]
+    steps = [
+        StepLabel(text, label)
+        for text, label in zip(texts, layout.labels(row[layout.verdict], len(texts)), strict=True)
+        if text
+    ]
     return example(row, prompt_of(row[layout.prompt]), [solution(steps)], layout[:3])
 
 
@@ -129,7 +138,9 @@ def prm800k(row: Row) -> Example:
             break
         path.append(taken)
     finished = row["label"].get("finish_reason") == "solution"
-    responses = [solution(path, finished=finished), *others] if any(before.label is not None for before in path) else others
+    responses = (
+        [solution(path, finished=finished), *others] if any(before.label is not None for before in path) else others
+    )
     answer = question.get("ground_truth_answer")
     answer = None if answer is None else str(answer)
     return example(row, prompt_of(question["problem"]), responses, ("question", "label"), reference_answer=answer)
@@ -145,7 +156,9 @@ def fine_grained(row: Row) -> Example:
     first = Response(texts[0], spans=tuple(spans), meta={"spans": sorted(_TYPES)})
     pairs = [(i, j) for i in range(4) for j in range(i + 1, 4)]
     outcomes = {0: 0.5, 1: 1.0, 2: 0.0}
-    comparisons = tuple(Comparison(i, j, outcomes[verdict]) for (i, j), verdict in zip(pairs, row["preference"], strict=True))
+    comparisons = tuple(
+        Comparison(i, j, outcomes[verdict]) for (i, j), verdict in zip(pairs, row["preference"], strict=True)
+    )
     passages = "\n\n".join(" ".join(map(str, sentences)) for _, *sentences in row.get("passages") or ())
     prompt = "\n\n".join(part for part in (passages, str(row["question"])) if part)
     used = ("question", "passages", "feedback", "preference", "gold", *(f"prediction {n}" for n in range(1, 5)))

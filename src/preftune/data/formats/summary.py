@@ -50,7 +50,11 @@ def summarise(dataset: Dataset) -> Summary:
     examples = dataset.examples
     pairs = [strict_pairs(example) for example in examples]
     sizes = [[len(response.text) for response in example.responses] for example in examples]
-    longer = [0.5 + 0.5 * ((size[i] > size[j]) - (size[i] < size[j])) for size, each in zip(sizes, pairs, strict=True) for i, j in each]
+    longer = [
+        0.5 + 0.5 * ((size[i] > size[j]) - (size[i] < size[j]))
+        for size, each in zip(sizes, pairs, strict=True)
+        for i, j in each
+    ]
     responses = [response for example in examples for response in example.responses]
     plain = [example.prompt for example in examples if isinstance(example.prompt, str)]
     turns = [example.prompt for example in examples if not isinstance(example.prompt, str)]

@@ -62,7 +62,9 @@ def _listed(content: Any) -> list[Any]:
 
 def _is_text(content: Any) -> bool:
     """Whether the parts of a content are texts. The result of a tool may be other data."""
-    return all(isinstance(part, str) or (isinstance(part, Mapping) and part.get("type") == "text") for part in _listed(content))
+    return all(
+        isinstance(part, str) or (isinstance(part, Mapping) and part.get("type") == "text") for part in _listed(content)
+    )
 
 
 def _add(whole: Said, part: Any) -> None:
@@ -78,7 +80,11 @@ def _add(whole: Said, part: Any) -> None:
     kind = part.get("type") or next((name for name in _GEMINI if part.get(name)), "text")
     text = next((part[name] for name in _IN_PARTS if isinstance(part.get(name), str)), None)
     if kind in ("tool_use", "tool_call"):  # of Anthropic, and of LLaMA-Factory as JSON text
-        whole.calls.append(json.loads(text) if text else {"id": part.get("id"), "name": part.get("name"), "arguments": part.get("input")})
+        whole.calls.append(
+            json.loads(text)
+            if text
+            else {"id": part.get("id"), "name": part.get("name"), "arguments": part.get("input")}
+        )
     elif kind == "tool_result":
         result = said({"content": part.get("content") or ""}, "tool").text
         whole.results.append((result, {"tool_call_id": part["tool_use_id"]} if part.get("tool_use_id") else {}))
@@ -111,7 +117,11 @@ def turn_extra(turn: Mapping[str, Any], role: str, said: Said) -> dict[str, Any]
 
     A call is `{"type": "function", "function": {"name": ..., "arguments": {...}}}`, whatever form it has in the row.
     """
-    extra = {name: turn[name] for name in (_OF_RESULTS if role == "tool" else _FOR_TEMPLATES) if turn.get(name) not in (None, "", [])}
+    extra = {
+        name: turn[name]
+        for name in (_OF_RESULTS if role == "tool" else _FOR_TEMPLATES)
+        if turn.get(name) not in (None, "", [])
+    }
     if said.reasoning:
         extra["reasoning_content"] = said.reasoning
     if said.images:
@@ -146,7 +156,10 @@ def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     if "function" in tool:
         return dict(tool)
     ours = {"input_schema": "parameters"}  # Anthropic's name
-    return {"type": "function", "function": {ours.get(name, name): value for name, value in tool.items() if name != "type"}}
+    return {
+        "type": "function",
+        "function": {ours.get(name, name): value for name, value in tool.items() if name != "type"},
+    }
 
 
 def readable(turn: Message | Response) -> str:
@@ -165,7 +178,11 @@ def without_nulls(value: Any) -> Any:
 
 def _all_named(functions: Any) -> TypeGuard[list[Mapping[str, Any]]]:
     """Whether this is a list of calls or descriptions of functions."""
-    return isinstance(functions, list) and bool(functions) and all(isinstance(f, Mapping) and _function(f).get("name") for f in functions)
+    return (
+        isinstance(functions, list)
+        and bool(functions)
+        and all(isinstance(f, Mapping) and _function(f).get("name") for f in functions)
+    )
 
 
 def _function(value: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -48,12 +48,22 @@ _HEADINGS = tuple(
 """The same for headings. White space before them is no text."""
 _LABELS = tuple(
     re.compile(rf"(?:\A|(?<=\n))<?({names})>?:[ ]?")
-    for names in ("Human|Assistant", "System|User|Assistant", "Question|Answer", "Q|A", "Instruct|Output", "human|bot", "Customer|Agent")
+    for names in (
+        "Human|Assistant",
+        "System|User|Assistant",
+        "Question|Answer",
+        "Q|A",
+        "Instruct|Output",
+        "human|bot",
+        "Customer|Agent",
+    )
 )
 """Plainer headings, which other texts may have too: a conversation begins with one."""
 _USER, _ASSISTANT = ("instruction", "question", "q", "instruct"), ("response", "answer", "a", "output")
 _ROLES_IN_TEXTS = ROLES | dict.fromkeys(_USER, "user") | dict.fromkeys(_ASSISTANT, "assistant")
-_LLAMA_2 = re.compile(r"\[INST\](?:\s*<<SYS>>\n(.*?)\n<</SYS>>)?(.*?)\[/INST\](.*?)(?:</s>|(?=<s>|\[INST\])|\Z)", re.DOTALL)
+_LLAMA_2 = re.compile(
+    r"\[INST\](?:\s*<<SYS>>\n(.*?)\n<</SYS>>)?(.*?)\[/INST\](.*?)(?:</s>|(?=<s>|\[INST\])|\Z)", re.DOTALL
+)
 _ENDS = (
     *("</s>", "<eos>", "<end_of_turn>", "<｜end▁of▁sentence｜>"),
     *("<|im_end|>", "<|eot_id|>", "<|end|>", "<|endoftext|>", "<|end_of_text|>"),
@@ -83,7 +93,10 @@ def transcript(text: str) -> list[TranscriptTurn]:
         if text.lstrip().startswith(opening.lstrip()):
             markers = list(marker.finditer(text))
             ends = [m.start() for m in markers[1:]] + [len(text)]
-            return [TranscriptTurn(Message(ROLES[m[1].lower()], text[m.end() : end]), m.end()) for m, end in zip(markers, ends)]
+            return [
+                TranscriptTurn(Message(ROLES[m[1].lower()], text[m.end() : end]), m.end())
+                for m, end in zip(markers, ends)
+            ]
     raise RowError("not_a_transcript", f"text begins {text[:40]!r}")
 
 
@@ -97,7 +110,11 @@ def conversation_in(text: str) -> tuple[Message, ...]:
         if _has_answer(turns):
             return turns
     if "[INST]" in text and "[/INST]" in text:
-        spoken = [turn for match in _LLAMA_2.finditer(text) for turn in zip(("system", "user", "assistant"), match.groups(), strict=True)]
+        spoken = [
+            turn
+            for match in _LLAMA_2.finditer(text)
+            for turn in zip(("system", "user", "assistant"), match.groups(), strict=True)
+        ]
         return tuple(Message(role, said.strip()) for role, said in spoken if said and said.strip())
     styles = (_split(text, begins) for begins in (*_TEMPLATES, *_HEADINGS, *_LABELS))
     return next(filter(_has_answer, styles), ())

@@ -40,7 +40,9 @@ def is_feedback_name(name: str) -> bool:
     if parsed.says("score", "rank", "label", "votes", "attribute") or _field_kind(name):
         return True
     is_flag = parsed.words[:1] == ("is",) or len(parsed.words) == 1
-    return is_flag and any(word in column_names("attribute") or meanings(word) & {"good", "bad"} for word in parsed.words)
+    return is_flag and any(
+        word in column_names("attribute") or meanings(word) & {"good", "bad"} for word in parsed.words
+    )
 
 
 @lru_cache(1 << 12)

@@ -90,10 +90,17 @@ def messages(turns: Any) -> tuple[Message, ...]:
     for turn in single_turns(turns):
         read = _read(turn)
         before = whole[-1] if whole else None
-        if before and before.role == "assistant" and _role(turn) in CALLS and before.extra.get("weight") == read[0].extra.get("weight"):
+        if (
+            before
+            and before.role == "assistant"
+            and _role(turn) in CALLS
+            and before.extra.get("weight") == read[0].extra.get("weight")
+        ):
             calls = [*before.extra.get("tool_calls", ()), *read[0].extra.get("tool_calls", ())]
             text = before.content + read[0].content
-            whole[-1] = replace(before, content=text, extra={**before.extra, "tool_calls": calls} if calls else before.extra)
+            whole[-1] = replace(
+                before, content=text, extra={**before.extra, "tool_calls": calls} if calls else before.extra
+            )
         else:
             whole += read
     return tuple(whole)
@@ -146,7 +153,9 @@ def turn_fields(turns: Any) -> dict[str, list[dict[str, Any]]]:
     extras = []
     for index, turn in enumerate(single_turns(turns) if isinstance(turns, list) else ()):
         read = known | {"tool_call_id", "name"} if ROLES[_role(turn)] == "tool" else known
-        more = {key: value for key, value in turn.items() if key not in {*read, _speaker(turn)} and value not in (None, [])}
+        more = {
+            key: value for key, value in turn.items() if key not in {*read, _speaker(turn)} and value not in (None, [])
+        }
         if more:
             extras.append({"turn": index, **more})
     return {"turn_fields": extras} if extras else {}
@@ -201,7 +210,10 @@ def conversation(turns: tuple[Message, ...]) -> tuple[tuple[Message, ...], Respo
     answers = [index for index, turn in enumerate(turns) if turn.role == "assistant"]
     learned = [index for index in answers if turns[index].extra.get("weight") != 0]
     if not learned:
-        raise RowError("no_response", "all assistant turns are marked as not to be learned" if answers else "it has no assistant turn")
+        raise RowError(
+            "no_response",
+            "all assistant turns are marked as not to be learned" if answers else "it has no assistant turn",
+        )
     return turns[: learned[-1]], response_from(turns[learned[-1]], turns[learned[-1] + 1 :])
 
 
@@ -270,7 +282,9 @@ def response_of(value: Any, prompt_field: Any = None, *, field: str = "response"
     if isinstance(value, list | Mapping):
         turns = messages(value if isinstance(value, list) else [value])
         if len(turns) != 1:
-            raise RowError("wrong_response_count" if turns else "empty_response", f"{field} has {len(turns)} turns, not one")
+            raise RowError(
+                "wrong_response_count" if turns else "empty_response", f"{field} has {len(turns)} turns, not one"
+            )
         if turns[0].role != "assistant":
             raise RowError("no_response", f"{field} is a {turns[0].role} turn")
         return response_from(turns[0])
@@ -303,7 +317,9 @@ def transcripts(texts: Sequence[str]) -> tuple[tuple[Message, ...], list[Respons
     """
     turns = [transcript(text) for text in texts]
     ends = [_end([turn.message for turn in conversation]) for conversation in turns]
-    shared = shared_turns([[turn.message for turn in conversation[:end]] for conversation, end in zip(turns, ends, strict=True)])
+    shared = shared_turns(
+        [[turn.message for turn in conversation[:end]] for conversation, end in zip(turns, ends, strict=True)]
+    )
     responses = []
     for text, conversation, end in zip(texts, turns, ends, strict=True):
         if any(turn.message.role == "user" for turn in conversation[shared:end]):
@@ -342,4 +358,6 @@ def last_turns(conversations: Sequence[tuple[Message, ...]]) -> tuple[tuple[Mess
     shared = shared_turns(answered)
     if any(len(turns) != shared + 1 for turns in answered):
         raise RowError("diverges_before_response", f"only the first {shared} turns are shared")
-    return answered[0][:shared], [response_from(turns[end - 1], turns[end:]) for turns, end in zip(conversations, ends, strict=True)]
+    return answered[0][:shared], [
+        response_from(turns[end - 1], turns[end:]) for turns, end in zip(conversations, ends, strict=True)
+    ]

@@ -22,7 +22,9 @@ from preftune.language import listed, t
 _SAMPLE_ROWS = 20
 
 
-def add_late_labels(how: Reading, late_columns: Sequence[str], read_rows: Callable[[], Iterator[SourceRow]]) -> Reading | None:
+def add_late_labels(
+    how: Reading, late_columns: Sequence[str], read_rows: Callable[[], Iterator[SourceRow]]
+) -> Reading | None:
     """Return the reading with the labels and ratings among `late_columns`, which are empty in the first rows; None if there are none.
 
     In logs most answers have no feedback, so the first rows often do not show what such a column holds.
@@ -54,7 +56,9 @@ def find_unread_labels(how: Reading, row: Any) -> set[str]:
     return find_unread_feedback(how.row(row), reads_turns=how.format.split is not None and not how.is_legacy)
 
 
-def report_unread_labels(account: Account, how: Reading, rows: Sequence[Mapping[str, Any]], in_messages: Counter[str]) -> Account:
+def report_unread_labels(
+    account: Account, how: Reading, rows: Sequence[Mapping[str, Any]], in_messages: Counter[str]
+) -> Account:
     """Add lines about unread labels to the account: those in messages, those in nested columns, and those that legacy runs ignore."""
     lines = list[str]()
     asked = {getattr(line, "column", None) for line in account.questions}
@@ -71,14 +75,20 @@ def report_unread_labels(account: Account, how: Reading, rows: Sequence[Mapping[
     if names and how.format.name != "preftune":
         lines.append(t("These look like labels or ratings, and are not used: {names}.", ", ".join(names)))
     if how.is_legacy and any(how.records(row) != replace(how, revision=how.revision + 1).records(row) for row in rows):
-        lines.append(t("This run reads its data as the release that started it, which misread some rows. restart=true reads it anew."))
+        lines.append(
+            t(
+                "This run reads its data as the release that started it, which misread some rows. restart=true reads it anew."
+            )
+        )
     return account + Account(questions=tuple(lines))
 
 
 def _iter_unused_feedback(row: Mapping[str, Any], unused: Sequence[str]) -> Iterator[tuple[str, Any]]:
     columns = {column: row[column] for column in unused if column in row and not are_turns(row[column])}
     for path, value in iter_feedback_fields(columns):
-        if not isinstance(value, str) or is_truth(value) or number_or_none(value) is not None:  # other text is a comment
+        if (
+            not isinstance(value, str) or is_truth(value) or number_or_none(value) is not None
+        ):  # other text is a comment
             yield path, value
 
 

@@ -31,7 +31,11 @@ def sheet_rows(path: Path, name: str, sheet: str | None, heading: int | None = N
     """What people see in a sheet: the one of this name, or the first one with records. `heading` is as in `cells.table`."""
     book = _open(path, name)
     if sheet is not None and sheet not in book.sheet_names:
-        raise UserError(t("there is no sheet {sheet!r}", sheet), where=name, fix=t("The sheets are: {names}", ", ".join(book.sheet_names)))
+        raise UserError(
+            t("there is no sheet {sheet!r}", sheet),
+            where=name,
+            fix=t("The sheets are: {names}", ", ".join(book.sheet_names)),
+        )
     title = sheet or next(iter(_filled(book)), book.sheet_names[0])
     place = name if sheet is not None else f"{name}:{title}"
     hidden = _hidden_in(path, title)
@@ -48,7 +52,9 @@ def sheet_cells(path: Path, sheet: str) -> list[list[str]]:
         if rows[line - 1]:  # else it is a part of the header, which is joined in the next row
             rows[line - 1][column] = text
     seen = (row for line, row in enumerate(rows, 1) if line not in hidden.lines)
-    return [[_ZEROS.sub("", _text(cell)) for column, cell in enumerate(row) if column not in hidden.columns] for row in seen]
+    return [
+        [_ZEROS.sub("", _text(cell)) for column, cell in enumerate(row) if column not in hidden.columns] for row in seen
+    ]
 
 
 def not_read(path: Path, name: str, sheet: str | None) -> tuple[str, ...]:
@@ -58,7 +64,9 @@ def not_read(path: Path, name: str, sheet: str | None) -> tuple[str, ...]:
     if sheet is not None or not others:
         return hidden
     named = ", ".join(map(repr, others[:3])) + (t(" and more") if len(others) > 3 else "")
-    return t("{name}: sheet {used!r} is read, not {others}. Another one: {name}:{other}", name, used, named, others[0]), *hidden
+    return t(
+        "{name}: sheet {used!r} is read, not {others}. Another one: {name}:{other}", name, used, named, others[0]
+    ), *hidden
 
 
 def about_hidden_rows(path: Path, name: str, sheet: str | None) -> tuple[str, ...]:
@@ -88,18 +96,28 @@ def _open(path: Path, name: str) -> Any:
     if zipfile.is_zipfile(path):
         with zipfile.ZipFile(path) as packed:
             if sum(part.file_size for part in packed.infolist()) > LARGEST_WHOLE:
-                raise UserError(t("the workbook is larger than {most} GB", LARGEST_WHOLE >> 30), where=name, fix="Save it as CSV UTF-8")
+                raise UserError(
+                    t("the workbook is larger than {most} GB", LARGEST_WHOLE >> 30),
+                    where=name,
+                    fix="Save it as CSV UTF-8",
+                )
     try:
         return python_calamine.load_workbook(str(path))
     except python_calamine.PasswordError:
         raise UserError("the workbook has a password", where=name, fix="Save it without one, or as CSV UTF-8") from None
     except (python_calamine.CalamineError, python_calamine.XmlError, python_calamine.ZipError) as error:
-        raise UserError(t("not a readable workbook: {error}", error), where=name, fix="Save it again, or as CSV UTF-8") from error
+        raise UserError(
+            t("not a readable workbook: {error}", error), where=name, fix="Save it again, or as CSV UTF-8"
+        ) from error
 
 
 def _filled(book: Any) -> list[str]:
     """The visible sheets with a header and a row; those that only explain the others, as `How to rate` does, are the last."""
-    visible = [sheet for sheet in book.sheets_metadata if str(sheet.visible).endswith("Visible") and str(sheet.typ).endswith("WorkSheet")]
+    visible = [
+        sheet
+        for sheet in book.sheets_metadata
+        if str(sheet.visible).endswith("Visible") and str(sheet.typ).endswith("WorkSheet")
+    ]
     filled = [sheet.name for sheet in visible if book.get_sheet_by_name(sheet.name).height > 1]
     return filled if len(filled) < 2 else sorted(filled, key=lambda name: not _has_records(book, name))
 
@@ -115,7 +133,9 @@ def _has_records(book: Any, sheet: str) -> bool:
         return False
 
 
-def sheet_top(path: Path, name: str, sheet: str | None, heading: int | None) -> tuple[list[cells.Record], cells.Heading]:
+def sheet_top(
+    path: Path, name: str, sheet: str | None, heading: int | None
+) -> tuple[list[cells.Record], cells.Heading]:
     """The first rows as they are in a sheet, and the names of its columns."""
     book = _open(path, name)
     title = sheet or next(iter(_filled(book)), book.sheet_names[0])
@@ -214,7 +234,9 @@ def _hidden(text: str, kind: re.Pattern[str]) -> Iterator[int]:
 def sheet_part(book: zipfile.ZipFile, sheet: str) -> str:
     """The file of a sheet in an Excel workbook."""
     sheets = _xml(book, "xl/workbook.xml").iterfind("{*}sheets/{*}sheet")
-    return _linked(book, "xl/workbook.xml").get(next((_id(one, "id") for one in sheets if one.get("name") == sheet), ""), "")
+    return _linked(book, "xl/workbook.xml").get(
+        next((_id(one, "id") for one in sheets if one.get("name") == sheet), ""), ""
+    )
 
 
 def _of_open_document(text: str, sheet: str) -> str:
@@ -241,7 +263,10 @@ def cell_pictures(path: Path, sheet: str) -> dict[Place, bytes]:
         if "xl/workbook.xml" not in parts or not any(part.startswith("xl/media/") for part in parts):
             return {}
         part = sheet_part(book, sheet)
-        found, hidden = dict(_floating(book, part)) | dict(_in_cells(book, part, parts)), _hidden_in(path, sheet).columns
+        found, hidden = (
+            dict(_floating(book, part)) | dict(_in_cells(book, part, parts)),
+            _hidden_in(path, sheet).columns,
+        )
         return {place: book.read(file) for place, file in found.items() if file in parts and place[1] not in hidden}
 
 
@@ -255,12 +280,19 @@ def _linked(book: zipfile.ZipFile, part: str) -> dict[str, str]:
     links = f"{folder}/_rels/{name}.rels"
     if links not in book.namelist():
         return {}
-    return {one.get("Id", ""): posixpath.normpath(str(PurePosixPath("/", folder, one.get("Target", ""))))[1:] for one in _xml(book, links)}
+    return {
+        one.get("Id", ""): posixpath.normpath(str(PurePosixPath("/", folder, one.get("Target", ""))))[1:]
+        for one in _xml(book, links)
+    }
 
 
 def _id(element: ElementTree.Element | None, name: str) -> str:
     """An attribute, whatever its namespace."""
-    return next((value for key, value in element.items() if key.rpartition("}")[2] == name), "") if element is not None else ""
+    return (
+        next((value for key, value in element.items() if key.rpartition("}")[2] == name), "")
+        if element is not None
+        else ""
+    )
 
 
 def _floating(book: zipfile.ZipFile, part: str) -> Iterator[tuple[Place, str]]:
@@ -306,4 +338,6 @@ def _of_wps(book: zipfile.ZipFile) -> dict[str, str]:
     """Files by the names that formulas have for them."""
     files = _linked(book, "xl/cellimages.xml")
     pictures = _xml(book, "xl/cellimages.xml").iterfind(".//{*}pic")
-    return {_id(one.find(".//{*}cNvPr"), "name"): files.get(_id(one.find(".//{*}blip"), "embed"), "") for one in pictures}
+    return {
+        _id(one.find(".//{*}cNvPr"), "name"): files.get(_id(one.find(".//{*}blip"), "embed"), "") for one in pictures
+    }

@@ -40,7 +40,11 @@ def _dicts(turns: Sequence[Message]) -> list[dict[str, Any]]:
 
 def _facts(example: Example) -> dict[str, Any]:
     """What every format may have beside the conversation; for a pair also `score_chosen`, `score_rejected` and TRL's `margin`."""
-    facts: dict[str, Any] = {"source": example.source, "annotator": example.annotator, "tools": list(example.tools) or None}
+    facts: dict[str, Any] = {
+        "source": example.source,
+        "annotator": example.annotator,
+        "tools": list(example.tools) or None,
+    }
     if len(example.responses) == 2:
         scores = (response.score if isinstance(response.score, int | float) else None for response in example.responses)
         facts |= dict(zip(("score_chosen", "score_rejected"), scores, strict=True))
@@ -116,7 +120,11 @@ def alpaca(example: Example) -> dict[str, Any]:
     """Alpaca with chosen and rejected, or output and a label as LLaMA-Factory's kto_tag. The last user turn is the instruction."""
     system, users, replies = _exchanges(example, "Alpaca", system=True)
     history = [list(turns) for turns in zip(users, replies)]
-    prompt = {"instruction": users[-1], "input": ""} | ({"system": system} if system else {}) | ({"history": history} if history else {})
+    prompt = (
+        {"instruction": users[-1], "input": ""}
+        | ({"system": system} if system else {})
+        | ({"history": history} if history else {})
+    )
     return prompt | _answers(example, lambda response: response.text, "output", "kto_tag")
 
 
@@ -131,7 +139,12 @@ def _transcript(turns: Sequence[Message]) -> str:
 
 def hh(example: Example) -> dict[str, Any]:
     """Anthropic HH: whole transcripts."""
-    return _answers(example, lambda response: _transcript((*_turns(example), Message("assistant", response.text))), "chosen", "label")
+    return _answers(
+        example,
+        lambda response: _transcript((*_turns(example), Message("assistant", response.text))),
+        "chosen",
+        "label",
+    )
 
 
 def kwise(example: Example) -> dict[str, Any]:
@@ -144,7 +157,9 @@ def kwise(example: Example) -> dict[str, Any]:
         return {"prompt": example.prompt, "responses": texts, "scores": scores} | _facts(example)
     # readers remove one space after the marker "Assistant:"
     texts = [f" {text}" if text.startswith(" ") else text for text in texts]
-    return {"query": _transcript(example.prompt) + "\n\nAssistant:", "responses": texts, "scores": scores} | _facts(example)
+    return {"query": _transcript(example.prompt) + "\n\nAssistant:", "responses": texts, "scores": scores} | _facts(
+        example
+    )
 
 
 # --- records to a file -------------------------------------------------------------------------------------------------------------------
@@ -171,7 +186,10 @@ class Written:
     def losses(self) -> list[str]:
         """A line for each reason why records were left out, and for each field that was lost."""
         left_out = [t("  left out: {n:,} {why}", count, t(why)) for why, count in self.left_out.items()]
-        return left_out + [t("  lost in {format}: {what} ({n:,} rows)", self.format, t(what), count) for what, count in self.lost.items()]
+        return left_out + [
+            t("  lost in {format}: {what} ({n:,} rows)", self.format, t(what), count)
+            for what, count in self.lost.items()
+        ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +216,9 @@ TARGETS = {
 }
 
 
-def write(examples: Iterable[Example], path: str | Path, format: str = "preftune", *, unpaired: bool = False) -> Written:
+def write(
+    examples: Iterable[Example], path: str | Path, format: str = "preftune", *, unpaired: bool = False
+) -> Written:
     """Write records to `path` (.jsonl, .json, either with .gz) as rows of `format`, a key of TARGETS.
 
     Formats with pairs get a row for every pair without a tie: K(K-1)/2 for K ranked responses, also if these are scored rows with the same
@@ -209,20 +229,30 @@ def write(examples: Iterable[Example], path: str | Path, format: str = "preftune
     if format not in TARGETS:
         raise UserError(t("unknown target {format!r}", format), fix=t("Known: {targets}", ", ".join(TARGETS)))
     if unpaired and TARGETS[format].takes != "all":
-        raise UserError(t("{format} has no rows with single responses", format), where="--unpaired", fix="Choose another format")
+        raise UserError(
+            t("{format} has no rows with single responses", format), where="--unpaired", fix="Choose another format"
+        )
     out = writable(path)
     examples = list(examples)
     grouped = None if unpaired or format == "preftune" else group_scored_rows(examples)
     notices = [about_joined(examples, grouped)] if grouped else []
     # readers compute these ids again
-    records = [replace(example, id="") if example.id == record_id(example) else example for example in grouped or examples]
+    records = [
+        replace(example, id="") if example.id == record_id(example) else example for example in grouped or examples
+    ]
     job = _Conversion(format, TARGETS[format], records, unpaired)
     rows = [row for record in records for row in job.rows(record)]
     if not rows:
-        why = listed((t("{n} {reason}", n, t(reason)) for reason, n in job.left_out.items()), "; ") or t("there are no records")
-        raise UserError(t("nothing can be written as {format}: {why}", format, why), where=str(path), fix="Choose another format")
+        why = listed((t("{n} {reason}", n, t(reason)) for reason, n in job.left_out.items()), "; ") or t(
+            "there are no records"
+        )
+        raise UserError(
+            t("nothing can be written as {format}: {why}", format, why), where=str(path), fix="Choose another format"
+        )
     _save(rows if format == "preftune" else _same_columns(rows), out)
-    return Written(str(path), format, len(rows), job.examples, dict(job.left_out), dict(+job.lost), (*notices, *job.notices()))
+    return Written(
+        str(path), format, len(rows), job.examples, dict(job.left_out), dict(+job.lost), (*notices, *job.notices())
+    )
 
 
 def writable(path: str | Path) -> Path:
@@ -242,7 +272,9 @@ class _Conversion:
         self.lost: Counter[str] = Counter()
         self.examples = 0
         self.conversations = any(not isinstance(record.prompt, str) for record in records)
-        self.pairs = target.takes == "pairs" or (target.takes == "all" and not unpaired and any(strict_pairs(record) for record in records))
+        self.pairs = target.takes == "pairs" or (
+            target.takes == "all" and not unpaired and any(strict_pairs(record) for record in records)
+        )
         self.labelled = any(response.label is not None for record in records for response in record.responses)
         self.imitated = target.takes == "all" and not self.pairs and not self.labelled
         self.best = find_best_responses(records) if self.imitated else {}
@@ -253,7 +285,9 @@ class _Conversion:
         """Lines about labels and scores that the written rows do not use."""
         lines = list[str]()
         if self.unpaired_labels and self.target.takes == "all":
-            text = "Labelled responses that are in no pair: {n:,}. Use --unpaired to write each response with its label."
+            text = (
+                "Labelled responses that are in no pair: {n:,}. Use --unpaired to write each response with its label."
+            )
             lines.append(t(text, self.unpaired_labels))
         if len(self.imitated_scores) > 1:
             text = (
@@ -284,7 +318,9 @@ class _Conversion:
         parts = _pairs(record) if self.pairs else _singles(record, self.labelled)
         if not parts:
             self.unpaired_labels += sum(response.label is not None for response in record.responses)
-            self.left_out["without a better and a worse response" if self.pairs else "without one response or labels"] += 1
+            self.left_out[
+                "without a better and a worse response" if self.pairs else "without one response or labels"
+            ] += 1
             return []
         if self.pairs:
             self.lost["tied or unjudged pair"] += len(record.responses) * (len(record.responses) - 1) // 2 - len(parts)
@@ -294,7 +330,9 @@ class _Conversion:
             self.lost["plain prompt (now a user turn)"] += len(parts)
             parts = [replace(part, prompt=(Message("user", record.prompt),)) for part in parts]
         elif isinstance(record.prompt, str) and self.conversations:
-            self.left_out[t("with a plain prompt among conversations ({format}-messages makes it a user turn)", self.format)] += 1
+            self.left_out[
+                t("with a plain prompt among conversations ({format}-messages makes it a user turn)", self.format)
+            ] += 1
             return []
         return parts
 
@@ -303,13 +341,17 @@ class _Conversion:
         part = part if self.format == "preftune" else _without(part, FACTS)
         images = () if self.format == "preftune" else images_in(part.prompt)
         try:
-            row = self.target.row(_without(part, IMAGES) if images else part) | ({"images": list(images)} if images else {})
+            row = self.target.row(_without(part, IMAGES) if images else part) | (
+                {"images": list(images)} if images else {}
+            )
             json.dumps(row, allow_nan=False)
         except Inexpressible as error:
             self.left_out[str(error)] += 1
             return None
         except (TypeError, ValueError) as error:
-            raise UserError(t("the record has a value that JSON cannot hold: {error}", error), where=part.where, fix="Remove it") from None
+            raise UserError(
+                t("the record has a value that JSON cannot hold: {error}", error), where=part.where, fix="Remove it"
+            ) from None
         form = FORMATS["preftune"] if self.format == "preftune" else recognise([row], "a written row")
         back = form.record(row, part.where)
         if isinstance(back, Dropped):
@@ -335,10 +377,15 @@ def _pairs(record: Example) -> list[Example]:
     parts = []
     for better, worse in strict_pairs(record):
         judged = [said for said in record.comparisons if {said.first, said.second} == {better, worse}]
-        flat = [replace(said, first=0, second=1, outcome=said.outcome if said.first == better else 1 - said.outcome) for said in judged]
+        flat = [
+            replace(said, first=0, second=1, outcome=said.outcome if said.first == better else 1 - said.outcome)
+            for said in judged
+        ]
         responses = replace(record.responses[better], rank=1), replace(record.responses[worse], rank=2)
         # the order of the pair already says that the first is better
-        parts.append(replace(record, responses=responses, comparisons=tuple(said for said in flat if said != Comparison(0, 1))))
+        parts.append(
+            replace(record, responses=responses, comparisons=tuple(said for said in flat if said != Comparison(0, 1)))
+        )
     return parts
 
 
@@ -352,7 +399,11 @@ def _differences(part: Example, back: Example) -> set[str]:
     """Names of the fields that are lost when the row is read back."""
     lost = {name for name in _FIELDS if (value := getattr(part, name)) and getattr(back, name) != value}
     for before, after in zip(part.responses, back.responses):
-        lost |= {name for name in _RESPONSE_FIELDS if getattr(before, name) not in (getattr(_BARE, name), getattr(after, name))}
+        lost |= {
+            name
+            for name in _RESPONSE_FIELDS
+            if getattr(before, name) not in (getattr(_BARE, name), getattr(after, name))
+        }
     return lost
 
 

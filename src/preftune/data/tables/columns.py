@@ -12,7 +12,16 @@ from ruamel.yaml import YAML, YAMLError
 
 from preftune.data.reasons import RowError
 from preftune.data.tables.names import ColumnName, cell_words, plain_name, read_name, without_notes
-from preftune.data.tables.values import PICTURE_FILE, are_turns, counts_down, is_missing, is_picture, is_truth, number_or_none, structure
+from preftune.data.tables.values import (
+    PICTURE_FILE,
+    are_turns,
+    counts_down,
+    is_missing,
+    is_picture,
+    is_truth,
+    number_or_none,
+    structure,
+)
 from preftune.errors import UserError
 from preftune.language import t
 
@@ -30,7 +39,12 @@ class Table:
     """The columns that are not decided yet, with their names and cells."""
 
     def __init__(self, rows: Sequence[Mapping[str, Any]], named: Columns) -> None:
-        nested = {name for row in rows for name, value in row.items() if isinstance(value, list | Mapping) and not are_turns(value)}
+        nested = {
+            name
+            for row in rows
+            for name, value in row.items()
+            if isinstance(value, list | Mapping) and not are_turns(value)
+        }
         self.count = len(rows)
         names = [name for name in dict.fromkeys(name for row in rows for name in row) if name not in nested]
         self.cells = {name: [row[name] for row in rows if not is_missing(row.get(name))] for name in names}
@@ -53,7 +67,9 @@ class Table:
 
     def has_texts(self, column: str) -> bool:
         """Whether the cells are more than numbers, dates and marks such as `x` and `yes`."""
-        return any(isinstance(value, str) and _WORD.search(value) and not is_truth(value) for value in self.cells[column])
+        return any(
+            isinstance(value, str) and _WORD.search(value) and not is_truth(value) for value in self.cells[column]
+        )
 
     def may_be_texts(self, column: str) -> bool:
         """Whether the cells can be texts, also of one letter."""
@@ -109,7 +125,9 @@ class Table:
     def is_serial(self, column: str) -> bool:
         """Whether the cells are the numbers of the rows."""
         numbers = [number_or_none(value) for value in self.cells[column]]
-        return len(numbers) > 2 and all(number is not None and number == (numbers[0] or 0) + place for place, number in enumerate(numbers))
+        return len(numbers) > 2 and all(
+            number is not None and number == (numbers[0] or 0) + place for place, number in enumerate(numbers)
+        )
 
     def asks(self, column: str) -> bool:
         """Whether most cells are questions."""
@@ -157,7 +175,10 @@ def as_typed(columns: Columns, rows: Sequence[Any]) -> Columns:
 def as_option(columns: Columns) -> str:
     """The mapping as people type it, for every command: `--columns '{prompt: question}'`."""
     plain = re.compile(r"[^\s\W][\w .-]*(?<! )|COLUMN")
-    quoted = {field: column if plain.fullmatch(column) else json.dumps(column, ensure_ascii=False) for field, column in columns.items()}
+    quoted = {
+        field: column if plain.fullmatch(column) else json.dumps(column, ensure_ascii=False)
+        for field, column in columns.items()
+    }
     return f"--columns {shlex.quote('{' + ', '.join(f'{field}: {column}' for field, column in quoted.items()) + '}')}"
 
 
@@ -171,5 +192,12 @@ def parse(text: str | None) -> Columns | None:
     except YAMLError:
         columns = None
     if not isinstance(columns, dict) or not columns or not all(columns.values()):
-        raise UserError(t("{text!r} names no columns", text), where="--columns", fix="Write it as '{prompt: question, completion: reply}'")
-    return {str(field): ", ".join(map(str, column)) if isinstance(column, list) else str(column) for field, column in columns.items()}
+        raise UserError(
+            t("{text!r} names no columns", text),
+            where="--columns",
+            fix="Write it as '{prompt: question, completion: reply}'",
+        )
+    return {
+        str(field): ", ".join(map(str, column)) if isinstance(column, list) else str(column)
+        for field, column in columns.items()
+    }

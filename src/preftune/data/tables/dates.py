@@ -91,7 +91,10 @@ def _parser() -> tuple[parser, re.Pattern[str], re.Pattern[str]]:
 
     class _Words(parserinfo):
         MONTHS: ClassVar = [(*english, *more) for english, more in zip(parserinfo.MONTHS, words["months"], strict=True)]
-        HMS: ClassVar = [(*english, *words[name]) for english, name in zip(parserinfo.HMS, ("hours", "minutes", "seconds"), strict=True)]
+        HMS: ClassVar = [
+            (*english, *words[name])
+            for english, name in zip(parserinfo.HMS, ("hours", "minutes", "seconds"), strict=True)
+        ]
         JUMP: ClassVar = [*parserinfo.JUMP, *words["skipped"]]
 
     return parser(_Words()), re.compile("|".join(words["before_noon"])), re.compile("|".join(words["after_noon"]))

@@ -11,9 +11,28 @@ from typing import Any
 
 from preftune.data.reasons import RowError
 from preftune.data.tables.columns import Table
-from preftune.data.tables.names import ColumnName, cell_words, column_names, counted, meanings, plain_name, read_name, without_notes
+from preftune.data.tables.names import (
+    ColumnName,
+    cell_words,
+    column_names,
+    counted,
+    meanings,
+    plain_name,
+    read_name,
+    without_notes,
+)
 from preftune.data.tables.people import may_be_person
-from preftune.data.tables.values import Scale, about_scales, cardinal, is_missing, is_truth, label, number_or_none, scale_of, score
+from preftune.data.tables.values import (
+    Scale,
+    about_scales,
+    cardinal,
+    is_missing,
+    is_truth,
+    label,
+    number_or_none,
+    scale_of,
+    score,
+)
 from preftune.data.tables.verdicts import compares, legend, names_a_response
 
 _ATTRIBUTE = "score."
@@ -48,7 +67,10 @@ class Judgements:
         if not self.columns or not isinstance(row, Mapping):
             return row
         try:
-            said = {name: None if is_missing(row.get(column)) else self._read(name, row[column]) for name, column in self.columns.items()}
+            said = {
+                name: None if is_missing(row.get(column)) else self._read(name, row[column])
+                for name, column in self.columns.items()
+            }
         except RowError as error:
             return error
         if (is_bad := said.pop("bad", None)) is not None and said.get("label") is None:
@@ -83,24 +105,40 @@ def _about_each(table: Table, responses: Mapping[str, str]) -> None:
     for column, name in table.free.items():
         if name.denied or (name.says("against", "fact") and name.role not in ("model",)):
             continue
-        sides = [word for word in takewhile(lambda word: word not in cell_words("than"), name.words) if word in responses]
+        sides = [
+            word for word in takewhile(lambda word: word not in cell_words("than"), name.words) if word in responses
+        ]
         rest = bare(word for word in name.words if name.role not in meanings(word))
         side = sides[0] if len(sides) == 1 else called.get(rest, "")
         written, number = counted(column)
-        if {written, f"{written} ({len(responses)})"} <= table.names.keys() and number <= len(responses):  # one behind each response
+        if {written, f"{written} ({len(responses)})"} <= table.names.keys() and number <= len(
+            responses
+        ):  # one behind each response
             side = [*responses][number - 1]
         attribute = next((word for word in name.words if "attribute" in meanings(word)), "")
         what = attribute if name.role == "attribute" else _ABOUT.get(name.role, "")
         if table.counts_down(column):  # such ratings are ranks
-            what = "rank" if what == "score" and all(number_or_none(cell) in _RANKS for cell in table.cells[column]) else ""
+            what = (
+                "rank"
+                if what == "score" and all(number_or_none(cell) in _RANKS for cell in table.cells[column])
+                else ""
+            )
         if side and what and not (what == "votes" and (table.has_texts(column) or not (sides or rest))):
             found.setdefault(what, {}).setdefault(side, column)
     if len(found.get("votes", {})) == len(responses):
-        ties = [column for column, name in table.free.items() if name.role in ("votes", "") and "tie" in plain_name(column)]
+        ties = [
+            column for column, name in table.free.items() if name.role in ("votes", "") and "tie" in plain_name(column)
+        ]
         table.take({"votes_tie": ties[0]} if ties else {})
-    asks = lambda column: len(responses) == 2 and table.names[column].role == "winner" and all(map(is_truth, table.cells[column]))
+    asks = lambda column: (
+        len(responses) == 2 and table.names[column].role == "winner" and all(map(is_truth, table.cells[column]))
+    )
     for what, columns in found.items():
-        if len(columns) == len(responses) or all(map(asks, columns.values())) or what in ("score", "rank", "model", "label"):
+        if (
+            len(columns) == len(responses)
+            or all(map(asks, columns.values()))
+            or what in ("score", "rank", "model", "label")
+        ):
             table.take({f"{what}_{side}": column for side, column in columns.items()})
 
 
@@ -112,7 +150,11 @@ def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
     for field in _ORDER:
         shown = [column for column in table.free if plain_name(column) in column_names(field)]
         table.take({field: shown[0]} if shown else {})
-    said = {column: name for column, name in table.free.items() if name.role in _VERDICTS and not name.says("attribute", "against", "fact")}
+    said = {
+        column: name
+        for column, name in table.free.items()
+        if name.role in _VERDICTS and not name.says("attribute", "against", "fact")
+    }
     worst = [column for column, name in said.items() if name.says("loser") or (name.denied and name.says("winner"))]
     scales = [column for column in table.free if legend(column, sides, called)]
     best = scales or [column for column, name in said.items() if name.says("winner") and column not in worst]
@@ -126,11 +168,15 @@ def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
         best = exact
     elif len(final := [column for column in best if table.names[column].says("final")]) == 1:
         best = final
-    in_words = [column for column, name in table.free.items() if name.role in ("label", "text", "score") and column not in worst]
+    in_words = [
+        column for column, name in table.free.items() if name.role in ("label", "text", "score") and column not in worst
+    ]
     best = best or [column for column in in_words if any(map(compares, table.cells[column])) and names_one(column)]
     people = [column for column, name in table.free.items() if name.role == "annotator" and name.side]  # `Rater 2`
     if not best and not people:
-        people = [column for column in table.free if may_be_person(column) and not column[0].islower() and names_one(column)]
+        people = [
+            column for column in table.free if may_be_person(column) and not column[0].islower() and names_one(column)
+        ]
     if len(best) == 1:
         table.take({"winner": best[0]})
     elif len(best + people) > 1:
@@ -141,20 +187,30 @@ def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
 
 def of_one(table: Table) -> Judgements:
     """What people said of the only response: its `score`, or `score.accuracy` and others, its `rank`, and its `label`, or `bad`."""
-    found = {field: column for field, column in table.fields.items() if field.partition(".")[0] in ("rank", "bad", "label", "score")}
+    found = {
+        field: column
+        for field, column in table.fields.items()
+        if field.partition(".")[0] in ("rank", "bad", "label", "score")
+    }
     by_attribute = _by_attribute(table)
     for field in ("rank", "bad", "label", "score"):
         if field in found:
             continue
         taken = {*found.values(), *by_attribute.values()}
-        fits = [column for column, name in table.free.items() if column not in taken and _judges(table, field, column, name)]
+        fits = [
+            column for column, name in table.free.items() if column not in taken and _judges(table, field, column, name)
+        ]
         if fits:
-            found[field] = min(fits, key=lambda column: (field not in table.names[column].words, len(table.names[column].words)))
+            found[field] = min(
+                fits, key=lambda column: (field not in table.names[column].words, len(table.names[column].words))
+            )
     if "score" not in found:
         found |= {f"score.{name}": column for name, column in by_attribute.items()}
     scored = {field: column for field, column in found.items() if field.startswith("score")}
     scales = {field: scale for field, column in scored.items() if (scale := scale_of(column, table.cells[column]))}
-    return Judgements(found, scales, about_scales(table.cells, {found[field]: scale for field, scale in scales.items()}))
+    return Judgements(
+        found, scales, about_scales(table.cells, {found[field]: scale for field, scale in scales.items()})
+    )
 
 
 def of_each(table: Table) -> Judgements:
@@ -163,7 +219,9 @@ def of_each(table: Table) -> Judgements:
     scale = scale_of("", [cell for column in rated.values() for cell in table.cells[column]])
     if scale is None or scale == Scale():
         return Judgements()
-    return Judgements(rated, dict.fromkeys(rated, scale), about_scales(table.cells, dict.fromkeys(rated.values(), scale)))
+    return Judgements(
+        rated, dict.fromkeys(rated, scale), about_scales(table.cells, dict.fromkeys(rated.values(), scale))
+    )
 
 
 def _by_attribute(table: Table) -> dict[str, str]:
@@ -175,14 +233,22 @@ def _by_attribute(table: Table) -> dict[str, str]:
         name = "_".join(word for word in words if "response" not in meanings(word))  # `answer relevance`
         if "attribute" in meanings(name) or name in column_names("attribute"):
             scale = scale_of(column, table.cells[column])
-            rated |= {name: column} if scale and (not scale.in_words or of_form) else {}  # `tone: neutral` says no points
+            rated |= (
+                {name: column} if scale and (not scale.in_words or of_form) else {}
+            )  # `tone: neutral` says no points
     return rated if len(rated) > 1 else {}
 
 
 def _judges(table: Table, field: str, column: str, name: ColumnName) -> bool:
     """Whether most of the cells can be such a judgement. The rows with the others are named and left out."""
     values = table.cells[column]
-    if not values or name.denied or name.says("fact") or table.is_of_prompt(column) or name.role in ("prompt", "annotator", "time"):
+    if (
+        not values
+        or name.denied
+        or name.says("fact")
+        or table.is_of_prompt(column)
+        or name.role in ("prompt", "annotator", "time")
+    ):
         return False
     if field == "rank":
         return name.role == "rank" and table.most(column, lambda value: number_or_none(cardinal(value)) is not None)
@@ -194,6 +260,8 @@ def _judges(table: Table, field: str, column: str, name: ColumnName) -> bool:
         if "feedback" in name.words and not name.says("score") and {*map(number_or_none, values)} in ({-1}, {-1, 1}):
             return True
         if name.says("score") or "feedback" in name.words:
-            return all(map(is_truth, values)) and not table.most(column, lambda value: number_or_none(value) is not None)
+            return all(map(is_truth, values)) and not table.most(
+                column, lambda value: number_or_none(value) is not None
+            )
         return table.most(column, is_truth)
     return name.says("score", "good") and not name.says("against") and scale_of(column, values) is not None

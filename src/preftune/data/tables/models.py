@@ -57,7 +57,11 @@ def without_response_words(column: str) -> str:
 def is_model(column: str) -> bool:
     """Whether a column is called like a model: `gpt-4`, `ours`, `llama answer`."""
     name = without_response_words(column)
-    return bool(OF_MODEL.match(column) or _OF_TEAMS.fullmatch(name) or (_FAMILIES.search(name) and not read_name(column).says(*_SAYS_MORE)))
+    return bool(
+        OF_MODEL.match(column)
+        or _OF_TEAMS.fullmatch(name)
+        or (_FAMILIES.search(name) and not read_name(column).says(*_SAYS_MORE))
+    )
 
 
 def may_be_model(column: str) -> bool:
@@ -74,8 +78,12 @@ def by_file(files: Sequence[tuple[str, Sequence[Example]]]) -> list[Example]:
     often = Counter(prompt for prompts in asked for prompt in prompts)
     named = list[Example]()
     for (file, examples), prompts in zip(files, asked, strict=True):
-        if 2 * sum(often[prompt] > 1 for prompt in prompts) > len(prompts) and all(len(example.responses) == 1 for example in examples):
-            examples = [replace(example, responses=(by_model(example.responses[0], names[file]),)) for example in examples]
+        if 2 * sum(often[prompt] > 1 for prompt in prompts) > len(prompts) and all(
+            len(example.responses) == 1 for example in examples
+        ):
+            examples = [
+                replace(example, responses=(by_model(example.responses[0], names[file]),)) for example in examples
+            ]
         named += examples
     return named
 

@@ -24,10 +24,31 @@ SIDE_WORDS = frozenset(word for words in SIDES for word in words)
 _NUMBERED = re.compile(r"([a-z]*?\D)(\d)|(.+)", re.DOTALL)
 """`answer1` is `answer 1`."""
 _QUALITIES = ("good", "bad", "improved", "newer", "earlier", "other")
-_ROLES = frozenset({
-    "prompt", "response", "text", "reference", "background", "system", "winner", "loser", "score", "rank", "label", "votes", "annotator",
-    "model", "time", "seconds", "conversation", "speaker", "fact", "attribute", "against",
-})  # fmt: skip
+_ROLES = frozenset(
+    {
+        "prompt",
+        "response",
+        "text",
+        "reference",
+        "background",
+        "system",
+        "winner",
+        "loser",
+        "score",
+        "rank",
+        "label",
+        "votes",
+        "annotator",
+        "model",
+        "time",
+        "seconds",
+        "conversation",
+        "speaker",
+        "fact",
+        "attribute",
+        "against",
+    }
+)
 
 
 def _without_accents(text: str) -> str:
@@ -84,7 +105,9 @@ def _vocabulary() -> _Vocabulary:
     translated = ((known, words) for section in languages.values() for known, words in section.items())
     english = {_without_accents(word): known for known, words in translated for word in words.split()}
     joined = sorted((word for word in english if word > "\u3000" and len(word) > 1), key=len, reverse=True)
-    endings = [_without_accents(word) for name in ("prompt", "response", "rating") for word in languages["de"][name].split()]
+    endings = [
+        _without_accents(word) for name in ("prompt", "response", "rating") for word in languages["de"][name].split()
+    ]
     known = {word: frozenset(meaning) for word, meaning in meanings.items()}
     return _Vocabulary(known, english, re.compile("|".join(joined)), tuple(sorted(endings, key=len, reverse=True)))
 
@@ -152,12 +175,16 @@ def read_name(column: str) -> ColumnName:
     parts = (_NUMBERED.fullmatch(word) for word in plain_name(text).split("_") if word)
     words = tuple(word for part in parts if part for word in part.groups() if word) or tuple(text.split())  # 👍
     sides = [word for word in words if word in SIDE_WORDS]
-    side = sides[-1] if len(set(sides)) == 1 and (words[-1] == sides[0] or words[0] == sides[0] or len(words) == 3) else ""
+    side = (
+        sides[-1] if len(set(sides)) == 1 and (words[-1] == sides[0] or words[0] == sides[0] or len(words) == 3) else ""
+    )
     said = [word for word in words if word != side and "filler" not in meanings(word)]
     roles = [role for word in said for role in sorted(_ROLES & meanings(word))]
     qualities = frozenset(quality for word in said for quality in _QUALITIES if quality in meanings(word))
     denied = any("not" in meanings(word) for word in said)
-    return ColumnName(words, roles[-1] if roles else "", side, qualities, denied, tuple(word for word in said if not meanings(word)))
+    return ColumnName(
+        words, roles[-1] if roles else "", side, qualities, denied, tuple(word for word in said if not meanings(word))
+    )
 
 
 ATTRIBUTES = tuple(sorted(word for word, known in _vocabulary().meanings.items() if "attribute" in known))

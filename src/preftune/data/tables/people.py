@@ -47,14 +47,25 @@ def about_people(rows: Sequence[Mapping[str, Any]], taken: Sequence[str], named:
     plain = {plain_name(name).removeprefix("your_"): name for name in reversed(list(cells))}
     among = lambda *fields: [plain[name] for field in fields for name in column_names(field) if name in plain]
     called_so = [name for word, name in reversed(plain.items()) if _is_annotator(word)]
-    people = next((known for names in (called_so, among("user")) if (known := [name for name in names if _are_names(cells[name])])), [])
+    people = next(
+        (
+            known
+            for names in (called_so, among("user"))
+            if (known := [name for name in names if _are_names(cells[name])])
+        ),
+        [],
+    )
     if not people and any("annotator" in row and is_missing(row["annotator"]) for row in rows):
         people = ["annotator"]
     telling = lambda name: (len(set(map(str, cells.get(name, [])))), plain_name(name).startswith("annotator"))
     found = {
         "annotator": max(people, key=telling, default=None),
-        "time": next((name for name in among("judged_at") if None not in map(dates_in(cells[name]).read, cells[name])), None),
-        "seconds": next((n for n in among("seconds", "milliseconds") if None not in map(number_or_none, cells[n])), None),
+        "time": next(
+            (name for name in among("judged_at") if None not in map(dates_in(cells[name]).read, cells[name])), None
+        ),
+        "seconds": next(
+            (n for n in among("seconds", "milliseconds") if None not in map(number_or_none, cells[n])), None
+        ),
     }
     columns = {field: named.get(field) or column for field, column in found.items() if field in named or column}
     return AboutPeople(columns, dates_in(cells.get(columns.get("time", ""), ())))  # type: ignore[arg-type]  # no column is None
@@ -62,7 +73,9 @@ def about_people(rows: Sequence[Mapping[str, Any]], taken: Sequence[str], named:
 
 def _is_annotator(name: str) -> bool:
     role, _, more = name.partition("_")
-    return name in column_names("annotator") or ("annotator" in meanings(role) and more in ("", "name", "id", "index", "email"))
+    return name in column_names("annotator") or (
+        "annotator" in meanings(role) and more in ("", "name", "id", "index", "email")
+    )
 
 
 def _are_names(values: Sequence[Any]) -> bool:
@@ -73,7 +86,9 @@ def _are_names(values: Sequence[Any]) -> bool:
 def name_of(value: Any) -> str | None:
     """The name of a person, or of a judge with several parts; a number from a spreadsheet is a whole one."""
     if isinstance(value, Mapping):
-        value = next((value[key] for key in ("email", "username", "name", "id") if not is_missing(value.get(key))), None)
+        value = next(
+            (value[key] for key in ("email", "username", "name", "id") if not is_missing(value.get(key))), None
+        )
     if isinstance(value, list | tuple):
         value = " ".join(map(str, value))
     if is_missing(value):
@@ -105,8 +120,19 @@ def people_in(rows: Sequence[Mapping[str, Any]], columns: Columns) -> tuple[dict
 
     `columns` are the fields that are known. The user names people as `{annotator: "Anna, Ben"}`.
     """
-    named = [part.strip() for part in columns.get("annotator", "").split(",")] if columns.get("annotator") not in rows[0] else []
-    table = Table(rows, {field: column for field, column in columns.items() if field != "annotator" and not field.startswith("winner.")})
+    named = (
+        [part.strip() for part in columns.get("annotator", "").split(",")]
+        if columns.get("annotator") not in rows[0]
+        else []
+    )
+    table = Table(
+        rows,
+        {
+            field: column
+            for field, column in columns.items()
+            if field != "annotator" and not field.startswith("winner.")
+        },
+    )
     sides = tuple(field.removeprefix("response_") for field in columns if field.startswith("response_"))
     people: dict[str, dict[str, str]] = {}
     for column in table.free:
@@ -121,9 +147,15 @@ def people_in(rows: Sequence[Mapping[str, Any]], columns: Columns) -> tuple[dict
             people.setdefault(person, {})[field] = column
     if named and any(named):
         wanted = {plain_name(name) for name in named}
-        found = {person_of(person) or person: fields for person, fields in people.items() if plain_name(person) in wanted}
+        found = {
+            person_of(person) or person: fields for person, fields in people.items() if plain_name(person) in wanted
+        }
         return found, len(found) == len(wanted)
-    whole = {person: fields for person, fields in people.items() if len(fields) == (1 if "winner" in fields or not sides else len(sides))}
+    whole = {
+        person: fields
+        for person, fields in people.items()
+        if len(fields) == (1 if "winner" in fields or not sides else len(sides))
+    }
     sure = {name: fields for person, fields in whole.items() if (name := person_of(person))}
     if sure:
         return sure, True
@@ -138,4 +170,6 @@ def _says_something(values: Sequence[Any], sides: tuple[str, ...], field: str) -
         return False
     if field == "winner":
         return names_a_response(values, sides) or all(point in (1, 2) for point in points)
-    return all(point is not None and 0 <= point <= _MOST_POINTS for point in points) and (bool(sides) or not {*points} <= {0, 1})
+    return all(point is not None and 0 <= point <= _MOST_POINTS for point in points) and (
+        bool(sides) or not {*points} <= {0, 1}
+    )

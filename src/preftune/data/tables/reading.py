@@ -19,9 +19,16 @@ from preftune.data.tables.verdicts import legend
 from preftune.language import t
 
 _PAIRS = (
-    ("good", "bad"), ("good", "earlier"), ("good", "other"), ("good", "newer"),
-    ("improved", "bad"), ("improved", "earlier"), ("improved", ""), ("newer", "bad"), ("", "bad"),
-)  # fmt: skip
+    ("good", "bad"),
+    ("good", "earlier"),
+    ("good", "other"),
+    ("good", "newer"),
+    ("improved", "bad"),
+    ("improved", "earlier"),
+    ("improved", ""),
+    ("newer", "bad"),
+    ("", "bad"),
+)
 """Qualities of the better and of the worse one of two columns; "" is a plain `answer`."""
 
 
@@ -38,7 +45,11 @@ class TableReading:
     @property
     def texts(self) -> list[str]:
         """The columns with the prompt and the responses."""
-        return [column for field, column in self.columns.items() if field in PROMPTS or field == "images" or is_response(field)]
+        return [
+            column
+            for field, column in self.columns.items()
+            if field in PROMPTS or field == "images" or is_response(field)
+        ]
 
     @property
     def format(self) -> str:
@@ -54,7 +65,11 @@ class TableReading:
     @property
     def in_names(self) -> Mapping[str, str]:
         """What the names of columns say of all rows: the models of responses, and what the numbers of a verdict mean."""
-        named = {field.removeprefix("response_"): column for field, column in self.columns.items() if field.startswith("response_")}
+        named = {
+            field.removeprefix("response_"): column
+            for field, column in self.columns.items()
+            if field.startswith("response_")
+        }
         verdict = self.verdict or self.columns.get("winner", "")
         return ({"winner_column": verdict} if legend(verdict, tuple(named), tuple(named.values())) else {}) | {
             f"model_{side}": column
@@ -69,10 +84,14 @@ class TableReading:
             return t("A no in {column!r} says that the other response is better.", asked[0])
         first, second = self.columns.get("response_a", ""), self.columns.get("response_b", "")
         said = Counter(field.partition("_")[0].partition(".")[0] for field in self.columns)
-        judged = any(said[what] > (what in ("score", "rank", "label")) for what in _JUDGED)  # a rating of one response compares none
+        judged = any(
+            said[what] > (what in ("score", "rank", "label")) for what in _JUDGED
+        )  # a rating of one response compares none
         if not first or judged or "response_c" in self.columns:
             return ""
-        in_words = not any(read_name(column).side or is_model(column) for column in (first, second))  # `friendly answer` and `dry answer`
+        in_words = not any(
+            read_name(column).side or is_model(column) for column in (first, second)
+        )  # `friendly answer` and `dry answer`
         if not (in_words or read_name(first).qualities or read_name(second).qualities):
             return ""
         prompt = {field: column for field, column in self.columns.items() if field in PROMPTS}
@@ -83,7 +102,11 @@ class TableReading:
 
     def is_complete(self, *, prompts: bool) -> bool:
         """Whether it has a prompt, and a response unless only `prompts` are needed."""
-        return not PROMPTS.isdisjoint(self.columns) and (prompts or not self.unclear) and (prompts or any(map(is_response, self.columns)))
+        return (
+            not PROMPTS.isdisjoint(self.columns)
+            and (prompts or not self.unclear)
+            and (prompts or any(map(is_response, self.columns)))
+        )
 
 
 _JUDGED = frozenset({"winner", "loser", "score", "rank", "votes", "label"})
@@ -100,11 +123,19 @@ def read_table(rows: Sequence[Mapping[str, Any]], named: Columns) -> TableReadin
     if not any(map(is_response, table.fields)):
         _find_the_only_response(table)
     shown = [column for column in table.free if table.has_pictures(column)]
-    if len(shown) == 1 and any(map(is_response, table.fields)):  # a picture beside a question and its answers belongs to the question
+    if len(shown) == 1 and any(
+        map(is_response, table.fields)
+    ):  # a picture beside a question and its answers belongs to the question
         table.take({"images": shown[0]})
-    if sides := {field.removeprefix("response_"): column for field, column in table.fields.items() if field.startswith("response_")}:
+    if sides := {
+        field.removeprefix("response_"): column
+        for field, column in table.fields.items()
+        if field.startswith("response_")
+    }:
         judgements.of_several(table, sides)
-    texts = [column for column, name in table.free.items() if name.role in ("", "text") and table.is_full_of_texts(column)]
+    texts = [
+        column for column, name in table.free.items() if name.role in ("", "text") and table.is_full_of_texts(column)
+    ]
     return TableReading(table.fields, () if named or sides else tuple(texts))
 
 
@@ -125,7 +156,9 @@ def side_by_side(columns: tuple[str, ...]) -> tuple[Columns, Columns]:
 
 def looks_like_a_row(columns: Sequence[str]) -> bool:
     """Whether the names of the columns are rather the first row: a question, or whole sentences."""
-    asks = any(re.search(r"[?!。？！]\s*$|\s\S+\s\S+\.\s*$", name) for name in columns[:2])  # `No.` and `Cust. no.` are names
+    asks = any(
+        re.search(r"[?!。？！]\s*$|\s\S+\s\S+\.\s*$", name) for name in columns[:2]
+    )  # `No.` and `Cust. no.` are names
     return (asks or any(len(name) > 60 for name in columns)) and not side_by_side(tuple(columns))[0]
 
 
@@ -136,9 +169,15 @@ def find_responses(table: Table) -> None:
     """Several responses in a row: by side, as a verdict calls them, by model, or a better and a worse one."""
     if any(map(is_response, table.fields)):
         return
-    in_verdicts = {plain_name(str(cell)) for column in table.free if table.names_columns(column) for cell in table.cells[column]}
-    of_model = lambda column, name: name.role in ("", "response", "text", "model") and is_model(column) and table.has_texts(column)
-    several = [column for column, name in table.free.items() if plain_name(column) in in_verdicts or of_model(column, name)]
+    in_verdicts = {
+        plain_name(str(cell)) for column in table.free if table.names_columns(column) for cell in table.cells[column]
+    }
+    of_model = lambda column, name: (
+        name.role in ("", "response", "text", "model") and is_model(column) and table.has_texts(column)
+    )
+    several = [
+        column for column, name in table.free.items() if plain_name(column) in in_verdicts or of_model(column, name)
+    ]
     if by_side := _by_side(table):
         table.take({f"response_{side}": column for side, column in by_side.items()})
     elif 1 < len(several) <= len(LETTERS):
@@ -171,7 +210,9 @@ def _are_responses(table: Table, group: Mapping[str, str]) -> int | None:
         return 0
     if (name.role == "text" and texts) or (not name.role and all(map(table.names_pictures, group.values()))):
         return 1
-    if any(name.role == "response" and not name.side and table.has_texts(column) for column, name in table.free.items()):
+    if any(
+        name.role == "response" and not name.side and table.has_texts(column) for column, name in table.free.items()
+    ):
         return None  # letters beside an answer are something else
     some_texts = any(map(table.may_be_texts, group.values()))
     if some_texts and (all(map(table.differ, group.values())) if name.role == "model" else name.says("assistant")):
@@ -192,7 +233,11 @@ def _better_and_worse(table: Table) -> None:
     if {*said.values()} == {"good", ""}:
         return  # a `correct answer` beside an `answer` may be the solution
     known = [pair for pair in ((first, second), (second, first)) if (said[pair[0]], said[pair[1]]) in _PAIRS]
-    table.take(dict(zip(("chosen", "rejected"), known[0], strict=True)) if known else {"response_a": first, "response_b": second})
+    table.take(
+        dict(zip(("chosen", "rejected"), known[0], strict=True))
+        if known
+        else {"response_a": first, "response_b": second}
+    )
 
 
 def _quality(table: Table, column: str) -> str | None:
@@ -219,13 +264,17 @@ def _find_the_only_response(table: Table) -> None:
     ways: tuple[Callable[[str, ColumnName], bool], ...] = (
         lambda column, name: name.role == "response" and bool(table.cells[column]) and not name.says("reference"),
         lambda column, name: name.words == ("a",) and asked == ("q",),
-        lambda column, name: name.role in ("text", "") and _speaks(table, column) and (is_chat or table.has_sentences(column)),
+        lambda column, name: (
+            name.role in ("text", "") and _speaks(table, column) and (is_chat or table.has_sentences(column))
+        ),
         lambda column, name: name.role == "text" and table.has_texts(column),
         lambda column, name: name.role == "winner" and table.has_sentences(column),
         lambda column, name: is_model(column) and table.has_sentences(column),
         lambda column, name: table.has_pictures(column),
     )
-    known = next(filter(None, ([column for column, name in table.free.items() if fits(column, name)] for fits in ways)), [])
+    known = next(
+        filter(None, ([column for column, name in table.free.items() if fits(column, name)] for fits in ways)), []
+    )
     if len(known) > 1:
         plain = [column for column in known if not table.names[column].unknown and not table.names[column].qualities]
         known = plain if len(plain) == 1 else known
@@ -244,7 +293,9 @@ def _speaks(table: Table, column: str) -> bool:
 def find_prompt(table: Table) -> None:
     if not {"prompt", "question", "instruction", "messages", "conversations"}.isdisjoint(table.fields):
         return
-    parts = {name.words[0]: column for column, name in table.free.items() if name.words in (("instruction",), ("input",))}
+    parts = {
+        name.words[0]: column for column, name in table.free.items() if name.words in (("instruction",), ("input",))
+    }
     if len(parts) == 2:
         table.take(parts)
     elif len(found := _prompts(table, ())) == 1:
@@ -255,12 +306,22 @@ def _prompts(table: Table, without: Iterable[str]) -> list[str]:
     """The columns that may be the prompt, as sure as any is: by name, else by what is in them."""
     free = {column: name for column, name in table.free.items() if column not in without and table.may_be_texts(column)}
     spoken = ("text", "") if any(_speaks(table, column) for column in table.names) else ("text",)
-    by_name = [column for column, name in free.items() if name.role == "prompt" or (name.role in spoken and name.says("user"))]
+    by_name = [
+        column for column, name in free.items() if name.role == "prompt" or (name.role in spoken and name.says("user"))
+    ]
     plain = [column for column, name in free.items() if name.role == "text" and not name.says("assistant")]
-    asking = [column for column, name in free.items() if name.role in ("", "text") and len(table.cells[column]) > 2 and table.asks(column)]
+    asking = [
+        column
+        for column, name in free.items()
+        if name.role in ("", "text") and len(table.cells[column]) > 2 and table.asks(column)
+    ]
     pictures = [column for column in free if table.has_pictures(column)]
     background = [column for column, name in free.items() if name.role == "background" and table.has_sentences(column)]
-    alone = [column for column in table.names if len(table.names) == 1 and table.has_texts(column) and not looks_like_a_row([column])]
+    alone = [
+        column
+        for column in table.names
+        if len(table.names) == 1 and table.has_texts(column) and not looks_like_a_row([column])
+    ]
     found = next(filter(None, (by_name, asking, plain, background, pictures, alone)), [])
     asking = [column for column in found if table.asks(column)]
     return asking if len(found) > 1 and len(asking) == 1 else found
@@ -271,18 +332,27 @@ def _prompts(table: Table, without: Iterable[str]) -> list[str]:
 
 def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
     """The options that say what the columns are, the likeliest first. `COLUMN` is to be filled in."""
-    plain = [{name: value for name, value in row.items() if isinstance(value, int | float)} | dict(_texts(row)) for row in rows]
+    plain = [
+        {name: value for name, value in row.items() if isinstance(value, int | float)} | dict(_texts(row))
+        for row in rows
+    ]
     table = Table(plain, {})
     find_responses(table)
     find_prompt(table)
     free = {column: name for column, name in table.free.items() if name.role not in ("fact", "time", "system")}
-    free = {column: name for column, name in free.items() if not (name.says("user", "assistant") and table.has_names(column))}
+    free = {
+        column: name
+        for column, name in free.items()
+        if not (name.says("user", "assistant") and table.has_names(column))
+    }
     near = lambda *roles: next((column for column, name in free.items() if name.role in roles), "COLUMN")
     whole = [column for column in free if table.is_full_of_texts(column) and "." not in column]
     short = [column for column, name in free.items() if not name.role and table.has_texts(column) and "." not in column]
     if table.fields.keys().isdisjoint(PROMPTS):
         may_ask = whole or ([] if table.fields else short)
-        asking = [column for column in may_ask if table.asks(column)] or (may_ask if len(may_ask) > 1 or table.fields else [])
+        asking = [column for column in may_ask if table.asks(column)] or (
+            may_ask if len(may_ask) > 1 or table.fields else []
+        )
         table.take({"prompt": asking[0] if asking else near("background")})
     having = [row for row, texts in zip(rows, plain, strict=True) if table.prompt in texts]
     if 0 < len(having) < len(rows):  # the others are events of another kind
@@ -293,11 +363,15 @@ def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
     said = said or [column for column in short if column not in table.fields.values()]
     if not 1 < len(said) <= len(LETTERS):
         likely = [*(column for column, name in free.items() if name.role == "response" and "." not in column), *said]
-        likely += [column for column, name in free.items() if name.says("response") and column.endswith((".text", ".content"))]
+        likely += [
+            column for column, name in free.items() if name.says("response") and column.endswith((".text", ".content"))
+        ]
         table.take({"completion": likely[0] if likely else near("response", "reference", "label")})
         return _with_judgements(table, rows)
     first, second = said[:2]
-    better = [as_option({**table.fields, "chosen": one, "rejected": two}) for one, two in ((first, second), (second, first))]
+    better = [
+        as_option({**table.fields, "chosen": one, "rejected": two}) for one, two in ((first, second), (second, first))
+    ]
     table.take({f"response_{letter}": column for letter, column in zip(LETTERS, said, strict=False)})
     more = ", or if {first!r} has the better responses {option}, or if it is {second!r} {other}"
     return _with_judgements(table, rows) + (t(more, first, better[0], second, better[1]) if len(said) == 2 else "")
@@ -306,7 +380,11 @@ def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
 def _with_judgements(table: Table, rows: Sequence[Mapping[str, Any]]) -> str:
     """The option with the columns of a table, and with the only one that may say how good the responses are."""
     asked = questions(table.fields, list(table.free), rows) if "COLUMN" not in table.fields.values() else ()
-    judging = (line for line in asked if isinstance(line, Question) and line.columns and line.field in ("winner", "score", "label"))
+    judging = (
+        line
+        for line in asked
+        if isinstance(line, Question) and line.columns and line.field in ("winner", "score", "label")
+    )
     said = [line for line in judging if not table.is_of_prompt(line.column)]
     prompt = {field: column for field, column in table.fields.items() if field in PROMPTS}
     return as_option({**prompt, **table.fields, **(said[0].columns if len(said) == 1 else {})})
@@ -342,7 +420,10 @@ class FormQuestion(NamedTuple):
     @property
     def row(self) -> dict[str, str]:
         """The question as a row of a table."""
-        return {"prompt": self.prompt, **{f"response_{letter}": text for letter, text in zip(LETTERS, self.responses, strict=False)}}
+        return {
+            "prompt": self.prompt,
+            **{f"response_{letter}": text for letter, text in zip(LETTERS, self.responses, strict=False)},
+        }
 
 
 def questions_in(columns: Iterable[str]) -> Mapping[str, FormQuestion]:
@@ -356,7 +437,9 @@ def _question(name: str) -> FormQuestion | None:
     if not prompt or len(options) < 2 or [option[1].lower() for option in options] != [*LETTERS[: len(options)]]:
         return None
     ends = [option.start() for option in options[1:]] + [len(name)]
-    return FormQuestion(prompt, tuple(name[option.end() : end].strip() for option, end in zip(options, ends, strict=True)))
+    return FormQuestion(
+        prompt, tuple(name[option.end() : end].strip() for option, end in zip(options, ends, strict=True))
+    )
 
 
 def as_votes(row: Mapping[str, Any], questions: Mapping[str, FormQuestion]) -> list[dict[str, Any]]:

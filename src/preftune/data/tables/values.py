@@ -44,7 +44,11 @@ def is_picture(value: Any) -> bool:
 
 def are_turns(value: Any) -> bool:
     """Whether a value is a list of messages."""
-    return isinstance(value, list) and bool(value) and all(isinstance(turn, Mapping) and {"role", "from"} & turn.keys() for turn in value)
+    return (
+        isinstance(value, list)
+        and bool(value)
+        and all(isinstance(turn, Mapping) and {"role", "from"} & turn.keys() for turn in value)
+    )
 
 
 def is_missing(value: Any) -> bool:
@@ -65,7 +69,9 @@ def number(value: Any) -> float | None:
             return float(len(re.findall("[★⭐]", value)))
         plain = unicodedata.normalize("NFKC", value)  # ５ is 5
         value = DecimalComma(plain) if isinstance(value, DecimalComma) else plain
-        if isinstance(value, DecimalComma) and (thousands := re.fullmatch(r"\s*([+-]?[1-9]\d{0,2}(?:\.\d{3})+)(,\d+)?\s*", value)):
+        if isinstance(value, DecimalComma) and (
+            thousands := re.fullmatch(r"\s*([+-]?[1-9]\d{0,2}(?:\.\d{3})+)(,\d+)?\s*", value)
+        ):
             if not thousands[2]:
                 raise ValueError(f"{value!r} can be {thousands[1]} or {thousands[1].replace('.', '')}")
             value = DecimalComma(thousands[1].replace(".", "") + thousands[2])
@@ -221,7 +227,12 @@ def about_scales(rated: Mapping[str, Sequence[Any]], scales: Mapping[str, Scale]
     text = "In {column!r} 1 is the best, so it counts as {worst}, and {worst} as 1."
     turned = [t(text, column, scale.worst) for column, scale in scales.items() if scale.worst]
     in_words = {column: scale for column, scale in scales.items() if scale.in_words}
-    points = {str(cell).strip(): scale.read(cell) or 0 for column, scale in in_words.items() for cell in rated[column] if scale.reads(cell)}
+    points = {
+        str(cell).strip(): scale.read(cell) or 0
+        for column, scale in in_words.items()
+        for cell in rated[column]
+        if scale.reads(cell)
+    }
     words = ", ".join(f"{word} {points[word]:g}" for word in sorted(points, key=lambda word: points[word]))
     return listed([*turned, *([t("These words count as points: {words}.", words)] if words else [])], " ")
 

@@ -25,7 +25,11 @@ _EXPLAINED = re.compile(r"([+-]?\d+)\s*(?:[=:(–-]|means|is)\s*(.+?)\s*(?=[,;)/
 _ARTICLE = re.compile(r"(?:(?<=_)|^)a_(?=bit|little|lot)|(?<=_is_)a_")
 _OF_JUDGES = re.compile(r".*\[\[(\w+)\]\]\s*", re.DOTALL)
 _LONGEST_VERDICT = 8
-_EXCHANGED = {"order": {"ba", "b_a", "21", "2_1"}, "first_shown": {"b", "2", "response_b", "model_b"}, "swapped": {"yes", "true", "1", "x"}}
+_EXCHANGED = {
+    "order": {"ba", "b_a", "21", "2_1"},
+    "first_shown": {"b", "2", "response_b", "model_b"},
+    "swapped": {"yes", "true", "1", "x"},
+}
 _ON_SCREEN = {"first", "second", "left", "right", "l", "r", "1", "2", "one", "two"}
 
 
@@ -61,7 +65,9 @@ def best(verdict: Any, names: tuple[str, ...], texts: tuple[str, ...], models: t
     if _is_tie(plain_name(said)):
         return None
     is_number = re.fullmatch(r"\s*[+-]?\d+(?:[.,]\d+)?\s*", said) is not None  # other numbers show that it is a scale
-    raise RowError("unclear_verdict" if is_number else "bad_verdict", f"{verdict!r}; the responses are {', '.join(names)}")
+    raise RowError(
+        "unclear_verdict" if is_number else "bad_verdict", f"{verdict!r}; the responses are {', '.join(names)}"
+    )
 
 
 def worst(verdict: Any, names: tuple[str, ...], texts: tuple[str, ...], models: tuple[Any, ...]) -> int | None:
@@ -86,7 +92,9 @@ def towards_first(verdict: Any, legend: Mapping[float, int | None]) -> float | N
     if said is None or (said not in legend and not min(named) <= said <= max(named)):
         return None
     far = (min(named) + max(named)) / 2 - said
-    far *= min(1.0, 2 * _STRONGEST / (max(named) - min(named) or 1))  # a slider from 0 to 100 says no more than seven steps
+    far *= min(
+        1.0, 2 * _STRONGEST / (max(named) - min(named) or 1)
+    )  # a slider from 0 to 100 says no more than seven steps
     return 0.0 if legend.get(said, 0) is None else far if legend[min(named)] == 0 else -far
 
 
@@ -103,13 +111,17 @@ def _named(verdict: str) -> str:
         return next(iter(sides))  # whatever else it says: `B es un poco mejor`
     is_name = lambda word: word in SIDE_WORDS or (meanings(word).isdisjoint(_BESIDE) and word not in cell_words("wins"))
     said = verdict.split("_")
-    words = [*filter(is_name, said)] or [word for word in said if "response" not in meanings(word)] or said  # `ours`, `AI answer`
+    words = (
+        [*filter(is_name, said)] or [word for word in said if "response" not in meanings(word)] or said
+    )  # `ours`, `AI answer`
     return "_".join([word for word in words if word != "one"] or words)  # `the first one`
 
 
 def _sides(words: Sequence[str]) -> set[str]:
     """The names of responses in a sentence. An `a` in the middle is an article, unless it stands as in `Answer A is better`."""
-    is_name = lambda at: words[at] != "a" or at in (0, len(words) - 1) or not meanings(words[at - 1]).isdisjoint(_CALLED)
+    is_name = lambda at: (
+        words[at] != "a" or at in (0, len(words) - 1) or not meanings(words[at - 1]).isdisjoint(_CALLED)
+    )
     return {word for at, word in enumerate(words) if word in SIDE_WORDS and is_name(at)}
 
 
@@ -144,7 +156,9 @@ def on_screen(verdict: Any, names: tuple[str, ...], row: Mapping[str, Any]) -> b
 
 def compares(verdict: Any) -> bool:
     """Whether a verdict says that a response is better, or that none is: `A is better`, `A > B`, `same`. `A` only names one."""
-    return re.search("[<>]", str(verdict)) is not None or not (_TIES | _BETTER | _WORSE).isdisjoint(plain_name(str(verdict)).split("_"))
+    return re.search("[<>]", str(verdict)) is not None or not (_TIES | _BETTER | _WORSE).isdisjoint(
+        plain_name(str(verdict)).split("_")
+    )
 
 
 def is_both_bad(verdict: Any) -> bool:
@@ -153,7 +167,9 @@ def is_both_bad(verdict: Any) -> bool:
     return word in _BOTH_BAD or (_is_tie(word) and not cell_words("no_good").isdisjoint(word.split("_")))
 
 
-def names_a_response(values: Sequence[Any], names: tuple[str, ...], models: tuple[str, ...] = (), *, digits: bool = False) -> bool:
+def names_a_response(
+    values: Sequence[Any], names: tuple[str, ...], models: tuple[str, ...] = (), *, digits: bool = False
+) -> bool:
     """Whether most values say which of these responses is better, as `A`, `A > B`, `tie`: the others may say a tie in words of their own.
 
     Numbers alone may be ratings: they count with `digits`.
