@@ -1,4 +1,7 @@
-"""Rows in other tools' formats <-> records. `read` recognises the format and names every unusable row; `write` reports what is lost."""
+"""Dataset formats: read and write preference, SFT and prompt data in the formats of other tools.
+
+`read` detects the format and reports every unusable row; `write` reports what the target format loses.
+"""
 
 from preftune.config.choices import OnError
 from preftune.data.dataset import Dataset, Dropped

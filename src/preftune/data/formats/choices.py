@@ -1,4 +1,4 @@
-"""Questions with answers to choose from, of which some are right: BIG-bench, MMLU, ARC, and tables with a column for each choice."""
+"""Multiple-choice formats: BIG-bench, MMLU, ARC, and tables with one column per choice."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ _LETTERS = tuple(ascii_uppercase)
 
 
 def multiple_choice(row: Row) -> Example:
-    """BIG-bench: `input` and `target_scores`, a score for each answer; or `targets` with `choices` and `labels`, as on the Hub."""
+    """Parse a multiple-choice row.
+
+    BIG-bench has `input` and `target_scores` (a score per answer), or on the Hub `targets` with `choices` and `labels`.
+    """
     if column := _listed_choices(row):
         return _answer_key(row, column)
     if columns := _choices(row):
@@ -33,7 +36,7 @@ def multiple_choice(row: Row) -> Example:
 
 
 def _listed_choices(row: Row) -> str | None:
-    """The column with all choices."""
+    """Return the column that lists all choices, if there is one."""
     choices, options = row.get("choices"), row.get("options")
     if isinstance(choices, list) or (isinstance(choices, Mapping) and {"text", "label"} <= choices.keys()):
         return "choices"
@@ -47,25 +50,36 @@ def _listed_choices(row: Row) -> str | None:
 
 
 def _right_choice(row: Row, texts: Sequence[str], names: Sequence[str] = _LETTERS) -> int | None:
-    """Which choice is right: the answer is its letter, its text or its number, from 0. None for another answer."""
-    key = row["answer"] if "answer" in row else row.get("answerKey")
-    right = next((known.index(key) for known in (names[: len(texts)], texts) if key in known), key)
-    return right if right in range(len(texts)) else None
+    """Return the index of the correct choice, which the answer gives by letter, text or 0-based index; else None."""
+    key = row.get("answer", row.get("answerKey"))
+    for spellings in (names[: len(texts)], texts):
+        if key in spellings:
+            key = spellings.index(key)
+            break
+    return key if key in range(len(texts)) else None
 
 
 def _answer_key(row: Row, column: str) -> Example:
-    """MMLU: `answer` says which of `choices` is right; MMLU-Pro calls them `options`. ARC: `choices` has `text` and `label`."""
+    """Parse MMLU (`choices` and `answer`), MMLU-Pro (`options`) or ARC (`choices` with `text` and `label`)."""
     choices = row[column]
-    texts, names = (choices["text"], choices["label"]) if isinstance(choices, Mapping) else (choices, _LETTERS)
-    if (right := _right_choice(row, texts, names)) is None:
+    if isinstance(choices, Mapping):
+        texts = choices["text"]
+        names = choices["label"]
+    else:
+        texts = choices
+        names = _LETTERS
+    correct = _right_choice(row, texts, names)
+    if correct is None:
         raise RowError("no_winner", f"the right answer is {row.get('answer', row.get('answerKey'))!r}")
-    return _quiz(row, "question", texts, right, (column, "answer", "answerKey"))
+    return _quiz(row, "question", texts, correct, (column, "answer", "answerKey"))
 
 
-def _quiz(row: Row, asked: str, texts: Sequence[str], right: int, used: Sequence[str]) -> Example:
-    """A question with its choices, of which one is right."""
-    responses = judged(list(map(response_of, texts)), scores=[float(number == right) for number in range(len(texts))])
-    return example(row, prompt_of(*need(row, asked)), responses, (asked, *used), reference_answer=texts[right])
+def _quiz(row: Row, prompt_column: str, texts: Sequence[str], correct: int, used: Sequence[str]) -> Example:
+    """Build a record in which the correct choice has score 1 and the others 0."""
+    scores = [float(index == correct) for index in range(len(texts))]
+    responses = judged(list(map(response_of, texts)), scores=scores)
+    prompt = prompt_of(*need(row, prompt_column))
+    return example(row, prompt, responses, (prompt_column, *used), reference_answer=texts[correct])
 
 
 _CHOICE = re.compile(r"(?:(?:answer_)?(?:choice|option)_?)?([a-h]|(?<=\D)\d)")
@@ -74,8 +88,13 @@ _KEY = re.compile(r"(?:(?:answer_)?(?:choice|option)_?)?([a-h]|\d)(?:_0)?")
 
 
 def _choices(row: Row) -> dict[str, str]:
-    """The columns `choice_1`, `option b` or `C` by their numbers or letters."""
-    return {match[1]: name for name in sorted(row) if (match := _CHOICE.fullmatch(plain_name(name)))}
+    """Return columns such as `choice_1`, `option b` or `C`, keyed by their number or letter."""
+    columns = {}
+    for name in sorted(row):
+        match = _CHOICE.fullmatch(plain_name(name))
+        if match:
+            columns[match[1]] = name
+    return columns
 
 
 def _key_column(row: Row) -> str | None:
@@ -83,36 +102,39 @@ def _key_column(row: Row) -> str | None:
 
 
 def names_choice(row: Row) -> bool:
-    """Whether the row has columns with choices, and another that names or repeats the right one. Another text is an answer like any."""
-    column, choices = _key_column(row), _choices(row)
+    """Return whether the row has choice columns and an answer that names or repeats one of them."""
+    column = _key_column(row)
+    choices = _choices(row)
     if column is None or len(choices) < 2:
         return False
-    said = str(row[column]).strip()
-    key = _KEY.fullmatch(plain_name(said))
-    if all(
-        len(name) == 1 for name in choices.values()
-    ):  # `a` and `b` may be numbers in the question, and 4 is an answer
+    answer = str(row[column]).strip()
+    key = _KEY.fullmatch(plain_name(answer))
+    # Columns `a` and `b` may be operands in the question, and then 4 is an ordinary answer.
+    if all(len(name) == 1 for name in choices.values()):
         return key is not None and key[1] in choices
-    return key is not None or said in (str(row[choice]).strip() for choice in choices.values())
+    return key is not None or answer in (str(row[choice]).strip() for choice in choices.values())
 
 
 def _choice_columns(row: Row, columns: Mapping[str, str]) -> Example:
-    """`question, choice_1, choice_2, answer`: the answer is the number, the letter or the text of a choice."""
-    asked, column = "question" if "question" in row else "prompt", _key_column(row) or "answer"
+    """Parse `question, choice_1, choice_2, answer`, where the answer is the number, letter or text of a choice."""
+    prompt_column = "question" if "question" in row else "prompt"
+    column = _key_column(row) or "answer"
     (answer,) = need(row, column)
-    texts = {name: str(row[of]).strip() for name, of in columns.items() if row[of] not in (None, "")}
+    texts = {name: str(row[choice]).strip() for name, choice in columns.items() if row[choice] not in (None, "")}
     key = str(answer).strip()
-    said = "" if key.startswith("-") else _KEY.sub(r"\1", plain_name(key))
-    if said not in columns:
-        said = dict(zip(LETTERS, columns, strict=False)).get(said, said)  # B is choice 2
-    right = {name for name, text in texts.items() if name == said or text == key}
-    if len(right) != 1:  # 0 beside the choices 1 and 2, or the number of one that is the text of another
+    choice_name = ""
+    if not key.startswith("-"):
+        choice_name = _KEY.sub(r"\1", plain_name(key))
+    if choice_name not in columns:
+        choice_name = dict(zip(LETTERS, columns, strict=False)).get(choice_name, choice_name)  # B is choice 2
+    matches = {name for name, text in texts.items() if name == choice_name or text == key}
+    if len(matches) != 1:  # 0 for the choices 1 and 2, or one choice's number that is another's text
         raise RowError("unclear_verdict", f"{column} is {key!r}; the choices are {', '.join(columns)}")
-    return _quiz(row, asked, [*texts.values()], [*texts].index(right.pop()), (column, *columns.values()))
+    return _quiz(row, prompt_column, [*texts.values()], [*texts].index(matches.pop()), (column, *columns.values()))
 
 
 def is_multiple_choice(row: Row) -> bool:
-    """Whether the row has answers of which some are right, in one of these forms."""
+    """Return whether the row has one of the supported multiple-choice layouts."""
     targets = row.get("targets")
     if "question" in row and _listed_choices(row) and ("answer" in row or "answerKey" in row):
         return True

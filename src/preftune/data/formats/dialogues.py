@@ -1,4 +1,4 @@
-"""Tables in which several rows are one record: the turns of a conversation, or the responses below the prompt that they share."""
+"""Join table rows that form one record: the turns of a multi-turn conversation, or responses that share a prompt."""
 
 from __future__ import annotations
 
@@ -22,86 +22,92 @@ from preftune.errors import UserError
 from preftune.language import t
 
 _ROWS = 50
-"""So many show whether prompts are left out on purpose."""
+"""The number of rows inspected to decide whether prompts are omitted on purpose."""
 _OFTEN = 0.2
-"""The share of rows without a prompt from which on this is meant. In other tables somebody forgot it."""
+"""If at least this share of rows has no prompt, it is omitted on purpose and not by mistake."""
 _LONGEST = 1000
-"""Questions. More with the same number are no conversation, but those of a day or a project."""
+"""More questions than this with the same id are not a conversation, but those of a day or a project."""
 _IN_TREES = {"message_id", "parent_id", "text", "role"}
 """Columns of Open Assistant's messages (`OpenAssistant/oasst1`)."""
 _JUDGED = ("score", "label", "rank")
 _NUMBER_BEHIND = re.compile("_(?:id|number)$")
 _NUMBER_OF_TURN = re.compile(rf"(?:{'|'.join(column_names('turn_of'))})?_?(?:{'|'.join(column_names('turn_number'))})")
-"""What the column with the number of a turn is called."""
+"""Names of the column with the turn number."""
 
 
 def joined_turns(
     rows: Iterator[SourceRow], columns: Columns, *, every: bool = False
 ) -> tuple[Iterator[SourceRow], list[str]]:
-    """The rows, with those of one record as one row, and lines that say so. Other rows are unchanged.
+    """Join the rows that form one record, and return the rows with notices about the joining. Other rows are unchanged.
 
-    A conversation ends with each answer that is judged, and with `every` answer. `columns` are those that the user named.
+    Each annotated answer ends a record; with `every`, each answer does. `columns` is the user's column mapping.
     """
-    begin = list(islice(rows, _ROWS))
-    rows, first = chain(begin, rows), next((row for _, row in begin if isinstance(row, Mapping)), None)
-    if (asked := _with_prompts_above(begin, columns)) is not None:
-        return _filled(rows, asked), [t("Where {column!r} is empty, the one above counts.", asked)]
-    if first is None or "prompt" in columns:  # then each row stands for itself
+    first_rows = list(islice(rows, _ROWS))
+    rows = chain(first_rows, rows)
+    sample = _readable_rows(first_rows)
+    prompt_column = _with_prompts_above(sample, columns)
+    if prompt_column is not None:
+        return _filled(rows, prompt_column), [t("Where {column!r} is empty, the one above counts.", prompt_column)]
+    if not sample or "prompt" in columns:  # then each row is a separate record
         return rows, []
-    if first.keys() >= _IN_TREES:
+    if sample[0].keys() >= _IN_TREES:
         return _trees(rows), ["Each row is a message. A first one and the ranked replies to it are a record."]
-    if (places := _places_in(first)) is None:
+    places = _places_in(sample[0])
+    if places is None:
         return rows, []
-    if message := _message(first):
+    if message := _message(sample[0]):
         speaker, text = message
         table = list(rows)
-        judgements = _judgements(
-            [row for _, row in table if isinstance(row, Mapping) and _is_answer(row, speaker)], columns
-        )
+        answers = [row for row in _readable_rows(table) if _is_answer(row, speaker)]
+        annotations = _judgements(answers, columns)
         about = "Each row is a turn ({speaker}: {text}). Those with the same {conversation!r} are one conversation."
-        conversations, about_order = _in_order(table, places, sure=True)
-        lines = [t(about, speaker, text, places.conversation), *about_order]
-        return _of_turns(
-            conversations, {places.time, places.number, speaker, text}, speaker, text, judgements, every=every
-        ), lines
-    if (spoken := _user_and_assistant([row for _, row in begin if isinstance(row, Mapping)], columns)) is None:
+        conversations, order_notices = _in_order(table, places, strict=True)
+        lines = [t(about, speaker, text, places.conversation), *order_notices]
+        used = {places.time, places.number, speaker, text}
+        return _of_turns(conversations, used, speaker, text, annotations, every=every), lines
+    exchange_columns = _user_and_assistant(sample, columns)
+    if exchange_columns is None:
         return rows, []
     table = list(rows)
-    if not _go_on(table, places, spoken):
+    if not _go_on(table, places, exchange_columns):
         return iter(table), []
-    judged = every or bool(_judgements([row for _, row in table if isinstance(row, Mapping)], columns))
-    alone = dict(zip(("prompt", "completion"), spoken, strict=True))
+    per_answer = every or bool(_judgements(_readable_rows(table), columns))
+    unjoined = dict(zip(("prompt", "completion"), exchange_columns, strict=True))
     about = "Rows with the same {conversation!r} are one conversation. If each stands for itself, add {option}."
-    conversations, about_order = _in_order(table, places, sure=False)
-    lines = [Note(t(about, places.conversation, as_option(alone)), alone), *about_order]
-    return _of_exchanges(conversations, places, spoken, judged=judged), lines
+    conversations, order_notices = _in_order(table, places, strict=False)
+    lines = [Note(t(about, places.conversation, as_option(unjoined)), unjoined), *order_notices]
+    return _of_exchanges(conversations, places, exchange_columns, per_answer=per_answer), lines
+
+
+def _readable_rows(rows: Iterable[SourceRow]) -> list[Mapping[str, Any]]:
+    return [row for _, row in rows if isinstance(row, Mapping)]
 
 
 def _judgements(answers: Sequence[Mapping[str, Any]], columns: Columns) -> set[str]:
-    """The columns that judge the answers."""
-    return {column for field, column in columns.items() if field in _JUDGED} | {
-        *of_one(Table(answers, {})).columns.values()
-    }
+    """Return the columns with scores, labels or ranks of the answers."""
+    named = {column for field, column in columns.items() if field in _JUDGED}
+    return named | {*of_one(Table(answers, {})).columns.values()}
 
 
 # --- prompts that are written once, above the rows of their further responses --------------------------------------------------
 
 
-def _with_prompts_above(rows: Sequence[SourceRow], columns: Columns) -> str | None:
-    """The column with such prompts. Only ranks show that responses belong together: an empty prompt may be meant, for free writing."""
-    table = [row for _, row in rows if isinstance(row, Mapping)]
-    named = (
-        [columns["prompt"]]
-        if "prompt" in columns
-        else [name for name in chain(*table[:1]) if read_name(name).role == "prompt"]
-    )
-    if (
-        len(named) != 1
-        or not table[0].get(named[0])
-        or sum(_continues(row, named[0]) for row in table) < _OFTEN * len(table)
-    ):
+def _with_prompts_above(table: Sequence[Mapping[str, Any]], columns: Columns) -> str | None:
+    """Return the prompt column if its empty cells repeat the prompt above.
+
+    Only ranks show that responses belong together: otherwise an empty prompt may be intended, for free writing.
+    """
+    if "prompt" in columns:
+        candidates = [columns["prompt"]]
+    else:
+        candidates = [name for name in chain(*table[:1]) if read_name(name).role == "prompt"]
+    if len(candidates) != 1:
         return None
-    return named[0] if "rank" in {*columns, *of_one(Table(table, {})).columns} else None
+    column = candidates[0]
+    if not table[0].get(column) or sum(_continues(row, column) for row in table) < _OFTEN * len(table):
+        return None
+    has_ranks = "rank" in {*columns, *of_one(Table(table, {})).columns}
+    return column if has_ranks else None
 
 
 def _continues(row: Mapping[str, Any], column: str) -> bool:
@@ -113,7 +119,8 @@ def _filled(rows: Iterator[SourceRow], column: str) -> Iterator[SourceRow]:
     for where, row in rows:
         if isinstance(row, Mapping):
             above = row.get(column) or above
-            row = {**row, column: above} if _continues(row, column) else row
+            if _continues(row, column):
+                row = {**row, column: above}
         yield SourceRow(where, row)
 
 
@@ -121,7 +128,7 @@ def _filled(rows: Iterator[SourceRow], column: str) -> Iterator[SourceRow]:
 
 
 class _Places(NamedTuple):
-    """The columns that say to which conversation a row belongs, and where it stands in it."""
+    """The columns with a row's conversation id and its position in the conversation."""
 
     conversation: str
     time: str | None
@@ -129,7 +136,7 @@ class _Places(NamedTuple):
 
 
 def _places_in(row: Mapping[str, Any]) -> _Places | None:
-    """These columns of a table; None if it has no conversations."""
+    """Return the conversation columns of a table; None if it has no conversations."""
     names = {column: plain_name(column) for column in row}
     conversation = next(
         (column for column, name in names.items() if _NUMBER_BEHIND.sub("", name) in column_names("conversation")), None
@@ -142,13 +149,12 @@ def _places_in(row: Mapping[str, Any]) -> _Places | None:
     numbered = (
         column for column, name in names.items() if name in column_names("turn") or _NUMBER_OF_TURN.fullmatch(name)
     )
-    return _Places(
-        conversation, time, next((column for column in numbered if number_or_none(row[column]) is not None), None)
-    )
+    number = next((column for column in numbered if number_or_none(row[column]) is not None), None)
+    return _Places(conversation, time, number)
 
 
 def _conversations(rows: Iterable[SourceRow], places: _Places) -> Iterator[list[SourceRow]]:
-    """The rows of each conversation, in the order of the file. Rows that cannot be read come first, each alone."""
+    """Yield the rows of each conversation in file order. Unreadable rows come first, one at a time."""
     together: dict[str, list[SourceRow]] = {}
     for source in rows:
         if not isinstance(source.row, Mapping):
@@ -160,18 +166,21 @@ def _conversations(rows: Iterable[SourceRow], places: _Places) -> Iterator[list[
     yield from together.values()
 
 
-def _in_order(rows: Sequence[SourceRow], places: _Places, *, sure: bool) -> tuple[list[list[SourceRow]], list[str]]:
-    """The conversations with their rows by their numbers or times, if they have any.
+def _in_order(rows: Sequence[SourceRow], places: _Places, *, strict: bool) -> tuple[list[list[SourceRow]], list[str]]:
+    """Return the conversations, each sorted by turn number or time if it has any, and notices.
 
-    Where the times are unclear the order of the file counts, and a line says so. If it must be `sure`, dates with two meanings are refused.
+    Where times are unclear the file order is kept, with a notice. With `strict`, ambiguous dates raise UserError.
     """
-    dates = dates_in(row.get(places.time) for _, row in rows if isinstance(row, Mapping)) if places.time else Dates()
-    ordered, lines = list[list[SourceRow]](), list[str]()
+    dates = Dates()
+    if places.time:
+        dates = dates_in(row.get(places.time) for _, row in rows if isinstance(row, Mapping))
+    ordered: list[list[SourceRow]] = []
+    lines: list[str] = []
     for turns in _conversations(rows, places):
         try:
-            ordered.append([turns[n] for n in _order(turns, places, dates)])
+            ordered.append([turns[index] for index in _order(turns, places, dates)])
         except UnclearTime as error:
-            if error.two_ways and sure:
+            if error.two_ways and strict:
                 what = t("the dates can be read in two ways, such as {date!r}", error.text)
                 raise UserError(what, where=turns[0].where, fix="Write them as 2024-12-31") from None
             ordered.append(turns)
@@ -181,20 +190,25 @@ def _in_order(rows: Sequence[SourceRow], places: _Places, *, sure: bool) -> tupl
 
 
 def _order(turns: Sequence[SourceRow], places: _Places, dates: Dates) -> Sequence[int]:
-    """The places of the rows of a conversation in their order."""
-    numbers = [number_or_none(turn.row.get(places.number)) for turn in turns] if places.number else [None]
-    if None not in numbers and len(set(numbers)) == len(turns):
-        return sorted(range(len(turns)), key=numbers.__getitem__)  # type: ignore[arg-type]  # there is no None
-    times = [turn.row.get(places.time) for turn in turns] if places.time and len(turns) > 1 else []
-    return range(len(turns)) if all(map(is_missing, times)) else order_of(times, dates)
+    """Return the indices of a conversation's rows in chronological order."""
+    if places.number:
+        numbers = [number_or_none(turn.row.get(places.number)) for turn in turns]
+        if None not in numbers and len(set(numbers)) == len(turns):
+            return sorted(range(len(turns)), key=numbers.__getitem__)  # type: ignore[arg-type]  # there is no None
+    if places.time and len(turns) > 1:
+        times = [turn.row.get(places.time) for turn in turns]
+        if not all(map(is_missing, times)):
+            return order_of(times, dates)
+    return range(len(turns))
 
 
 # --- one turn in a row, as chat programs export them ----------------------------------------------------------------------------
 
 
 def _trees(rows: Iterable[SourceRow]) -> Iterator[SourceRow]:
-    """The first messages with their replies, as Open Assistant's trees have them."""
-    openings, replies = list[SourceRow](), dict[Any, list[Any]]()
+    """Yield each first message with its replies, in the shape of Open Assistant's trees."""
+    openings: list[SourceRow] = []
+    replies: dict[Any, list[Any]] = {}
     for source in rows:
         if not isinstance(source.row, Mapping):
             yield source
@@ -207,10 +221,12 @@ def _trees(rows: Iterable[SourceRow]) -> Iterator[SourceRow]:
 
 
 def _message(row: Mapping[str, Any]) -> tuple[str, str] | None:
-    """The columns with the role and the text of a turn; None for other tables, such as trees of replies, and for speakers with names."""
+    """Return the role and text columns of a turn; None for other tables, such as reply trees or named speakers."""
     text = next((name for name in row if is_text(name)), None)
     speaker = next((name for name in row if is_speaker(name) and role_in(row[name]) in ROLES), None)
-    return None if speaker is None or text is None or "parent_id" in row else (speaker, text)
+    if speaker is None or text is None or "parent_id" in row:
+        return None
+    return speaker, text
 
 
 def _is_answer(row: Mapping[str, Any], speaker: str) -> bool:
@@ -222,82 +238,97 @@ def _of_turns(
     used: Set[str | None],
     speaker: str,
     text: str,
-    judgements: Set[str],
+    annotations: Set[str],
     *,
     every: bool,
 ) -> Iterator[SourceRow]:
-    """Each conversation, and each part of one up to an answer with `judgements` of its own, without the `used` columns."""
+    """Yield a `messages` row for each conversation, and for each prefix that ends with an annotated answer.
+
+    `annotations` are the columns with scores, labels or ranks. The `used` columns are dropped.
+    """
     for turns in conversations:
         if not isinstance(turns[0].row, Mapping):
             yield from turns
             continue
-        answers = [number for number, turn in enumerate(turns) if _is_answer(turn.row, speaker)]
-        judged = [
-            n for n in answers[:-1] if every or not all(is_missing(turns[n].row.get(name)) for name in judgements)
-        ]
-        for before, end in pairwise((-1, *judged, len(turns) - 1)):
-            learned = {n for n in answers if n <= before}  # each answer is learned once
-            messages = [
-                {
-                    "role": role_in(turn.row.get(speaker)),
-                    "content": turn.row.get(text),
-                    **({"weight": 0} if n in learned else {}),
-                }
-                for n, turn in enumerate(turns[: end + 1])
-            ]
-            about = {
+        answers = [index for index, turn in enumerate(turns) if _is_answer(turn.row, speaker)]
+        ends = [index for index in answers[:-1] if every or _has_any_value(turns[index].row, annotations)]
+        for previous_end, end in pairwise((-1, *ends, len(turns) - 1)):
+            learned = {index for index in answers if index <= previous_end}  # each answer is trained on once
+            messages = []
+            for index, turn in enumerate(turns[: end + 1]):
+                message = {"role": role_in(turn.row.get(speaker)), "content": turn.row.get(text)}
+                if index in learned:
+                    message["weight"] = 0
+                messages.append(message)
+            others = {
                 name: value
                 for name, value in turns[0].row.items()
-                if name not in used and (not learned or name not in judgements)
+                if name not in used and (not learned or name not in annotations)
             }
-            last = max((n for n in answers if n <= end), default=end + 1)
-            for turn in turns[last : end + 1]:  # what is said of the last answer, such as a rating
-                about |= {name: value for name, value in turn.row.items() if name not in used and not is_missing(value)}
-            yield SourceRow(turns[0].where, {**about, "messages": messages})
+            last_answer = max((index for index in answers if index <= end), default=end + 1)
+            for turn in turns[last_answer : end + 1]:  # annotations of the last answer, such as a rating
+                others |= {name: value for name, value in turn.row.items() if name not in used and not is_missing(value)}
+            yield SourceRow(turns[0].where, {**others, "messages": messages})
+
+
+def _has_any_value(row: Mapping[str, Any], columns: Iterable[str]) -> bool:
+    return not all(is_missing(row.get(column)) for column in columns)
 
 
 # --- a question and its answer in each row: `conversation_id, user, assistant` --------------------------------------------------
 
 
 def _user_and_assistant(rows: Sequence[Mapping[str, Any]], columns: Columns) -> tuple[str, str] | None:
-    """The columns with what the user and the assistant said, if the rows have no earlier turns yet."""
+    """Return the columns with the user's and the assistant's text, unless the rows already have a `history`."""
     if {"user", "assistant"} <= columns.keys():
         return columns["user"], columns["assistant"]
     table = read_table(rows, {})
-    asked, said = table.columns.get("prompt"), table.columns.get("completion")
-    spoken = asked and said and read_name(asked).says("user") and read_name(said).says("assistant")
-    return (asked, said) if asked and said and spoken and "history" not in rows[0] else None
+    question = table.columns.get("prompt")
+    answer = table.columns.get("completion")
+    if not question or not answer:
+        return None
+    if read_name(question).says("user") and read_name(answer).says("assistant") and "history" not in rows[0]:
+        return question, answer
+    return None
 
 
-def _go_on(rows: Sequence[SourceRow], places: _Places, spoken: tuple[str, str]) -> bool:
-    """Whether questions follow each other in a conversation, and not each row is one of its own."""
-    numbered = [row for _, row in rows if isinstance(row, Mapping) and not is_missing(row.get(places.conversation))]
-    questions = Counter(
-        number for number, _ in {(str(row[places.conversation]), str(row.get(spoken[0]))) for row in numbered}
-    )
-    return 1 < max(questions.values(), default=0) <= _LONGEST
+def _go_on(rows: Sequence[SourceRow], places: _Places, columns: tuple[str, str]) -> bool:
+    """Return whether some conversation has several different questions."""
+    with_id = [row for row in _readable_rows(rows) if not is_missing(row.get(places.conversation))]
+    questions = {(str(row[places.conversation]), str(row.get(columns[0]))) for row in with_id}
+    counts = Counter(conversation for conversation, _ in questions)
+    return 1 < max(counts.values(), default=0) <= _LONGEST
 
 
 def _of_exchanges(
-    conversations: Iterable[list[SourceRow]], places: _Places, columns: tuple[str, str], *, judged: bool
+    conversations: Iterable[list[SourceRow]], places: _Places, columns: tuple[str, str], *, per_answer: bool
 ) -> Iterator[SourceRow]:
-    """One row for each conversation, or for each answer if they are `judged`, with the earlier turns as `history`."""
-    learned = {"weight": 0} if judged else {}  # a judged answer is learned in its own record alone
+    """Yield one row per conversation, or one `per_answer`, with the earlier turns as `history`."""
+    marks = {"weight": 0} if per_answer else {}  # each answer is trained on only in the record that it ends
     for turns in conversations:
         if not isinstance(turns[0].row, Mapping):
             yield from turns
             continue
-        said = [tuple(str(turn.row.get(column) or "") for column in columns) for turn in turns]
-        exchanges = list(dict.fromkeys(said))
-        if len(exchanges) == 1 or any(
-            one[0] == other[0] for one, other in pairwise(exchanges)
-        ):  # which answer did it go on with?
+        texts = [_cell_texts(turn.row, columns) for turn in turns]
+        exchanges = list(dict.fromkeys(texts))
+        # If a question has several answers, it is unknown which one the conversation continued from.
+        if len(exchanges) == 1 or any(first[0] == second[0] for first, second in pairwise(exchanges)):
             yield from turns
             continue
-        answered = [number for number, (_, answer) in enumerate(said) if answer]
-        for number in range(len(turns)) if judged else answered[-1:] or [0]:
-            earlier = exchanges[: exchanges.index(said[number])]
+        if per_answer:
+            ends = list(range(len(turns)))
+        else:
+            answered = [index for index, (_, answer) in enumerate(texts) if answer]
+            ends = answered[-1:] or [0]
+        for end in ends:
+            earlier = exchanges[: exchanges.index(texts[end])]
             spoken = [turn for exchange in earlier for turn in zip(("user", "assistant"), exchange, strict=True)]
-            history = [{"role": role, "content": text, **learned} for role, text in spoken if text]
-            row = {name: value for name, value in turns[number].row.items() if name != places.number}
-            yield SourceRow(turns[number].where, {**row, "history": history} if history else row)
+            history = [{"role": role, "content": text, **marks} for role, text in spoken if text]
+            row = {name: value for name, value in turns[end].row.items() if name != places.number}
+            if history:
+                row["history"] = history
+            yield SourceRow(turns[end].where, row)
+
+
+def _cell_texts(row: Mapping[str, Any], columns: Iterable[str]) -> tuple[str, ...]:
+    return tuple(str(row.get(column) or "") for column in columns)

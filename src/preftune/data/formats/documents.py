@@ -1,4 +1,4 @@
-"""Rows in JSON as programs write them: as a list, by column, inside of other facts, or as the log of a request to an API."""
+"""Find the rows in a JSON document: a list, columns, a list nested among metadata, or logs of API requests."""
 
 from __future__ import annotations
 
@@ -12,29 +12,41 @@ from preftune.errors import UserError
 from preftune.language import t
 
 _ROWS = ("data", "examples", "rows", "records", "results", "instances", "train")
-"""What programs call the list of rows."""
+"""Common keys of the list of rows."""
 _SPLITS = {"train", "training", "validation", "valid", "val", "dev", "test"}
 _LOGS = (("request", "response"), ("request_body", "response_body"))
 _OF_REQUESTS = ("system", "tools", "model")
 
 
 def rows_in(document: Mapping[str, Any], name: str) -> list[Any]:
-    """The rows of a document that is an object: itself if it holds no others. Raises UserError, with `name`, for several splits."""
+    """Return the rows of a JSON object, or the object itself as the only row. Raises UserError if it has several splits."""
     splits = [key for key, value in document.items() if key in _SPLITS and _are_rows(value)]
     if len(splits) > 1:
         what = t("the file has several splits: {splits}", ", ".join(splits))
         raise UserError(what, where=name, fix="Save each of them as a file of its own")
-    columns, data = document.get("columns"), document.get("data")
+    columns = document.get("columns")
+    data = document.get("data")
     if (
         isinstance(columns, list)
         and isinstance(data, list)
         and all(isinstance(row, list) and len(row) == len(columns) for row in data)
     ):
         return [dict(zip(map(str, columns), row, strict=True)) for row in data]  # pandas and Weights & Biases
-    if (rows := next((document[key] for key in _ROWS if _are_rows(document.get(key))), None)) is not None:
-        of_viewer = lambda row: isinstance(row, Mapping) and {"row_idx", "row"} <= row.keys()  # of Hugging Face
-        return [row["row"] if of_viewer(row) else row for row in rows]
+    for key in _ROWS:
+        if _are_rows(document.get(key)):
+            return [_unwrap_viewer_row(row) for row in document[key]]
     return _by_number(document) or _by_column(document) or _by_name(document) or _only_list(document) or [document]
+
+
+def _unwrap_viewer_row(row: Any) -> Any:
+    """Return the row inside an entry of the Hugging Face dataset viewer; other rows are unchanged."""
+    if isinstance(row, Mapping) and {"row_idx", "row"} <= row.keys():
+        return row["row"]
+    return row
+
+
+def _is_object_list(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(item, Mapping) for item in value)
 
 
 def _are_rows(value: Any) -> bool:
@@ -42,7 +54,7 @@ def _are_rows(value: Any) -> bool:
 
 
 def _by_number(document: Mapping[str, Any]) -> list[Any]:
-    """The rows where pandas numbered them: `{"prompt": {"0": "Hi", "1": ...}}`, or `{"0": {"prompt": "Hi"}, "1": ...}`."""
+    """Return rows indexed by pandas: `{"prompt": {"0": "Hi", "1": ...}}` or `{"0": {"prompt": "Hi"}, "1": ...}`."""
     values = list(document.values())
     if not values or not all(isinstance(value, Mapping) and value for value in values):
         return []
@@ -55,64 +67,72 @@ def _by_number(document: Mapping[str, Any]) -> list[Any]:
 
 
 def _only_list(document: Mapping[str, Any]) -> list[Any]:
-    """The rows in the only list of a document, whatever it is called: `{"faqs": [{"question": ...}, ...], "version": 1}`."""
-    are_objects = lambda rows: isinstance(rows, list) and bool(rows) and all(isinstance(row, Mapping) for row in rows)
-    lists = {name: rows for name, rows in document.items() if are_objects(rows)}
+    """Return the rows in a document's only list, whatever its key: `{"faqs": [{"question": ...}], "version": 1}`."""
+    lists = {name: rows for name, rows in document.items() if _is_object_list(rows)}
     if len(lists) != 1 or any(is_known(name) for name in document if name not in lists):
         return []
     rows: list[Any] = next(iter(lists.values()))
-    return rows if not are_turns(rows) and any(map(is_known, rows[0])) else []
+    if not are_turns(rows) and any(map(is_known, rows[0])):
+        return rows
+    return []
 
 
 def _by_name(document: Mapping[str, Any]) -> list[Any]:
-    """The rows where each has a name, `{"q1": {"prompt": "Hi", ...}, "q2": ...}`, and questions with their answers, `{"Who?": "Me."}`."""
+    """Return rows keyed by a name (`{"q1": {"prompt": "Hi"}, "q2": ...}`) or by their question (`{"Who?": "Me."}`)."""
     values = list(document.values())
-    if len(values) > 1 and all(
-        isinstance(said, str) and asked.rstrip().endswith(("?", "？")) for asked, said in document.items()
-    ):
+    if len(values) < 2:
+        return []
+    if all(isinstance(value, str) and key.rstrip().endswith(("?", "？")) for key, value in document.items()):
         return [{"question": question, "answer": answer} for question, answer in document.items()]
-    alike = len(values) > 1 and all(isinstance(value, Mapping) and value.keys() == values[0].keys() for value in values)
-    return values if alike and any(map(is_known, values[0])) and not any(map(is_known, document)) else []
+    have_same_keys = all(isinstance(value, Mapping) and value.keys() == values[0].keys() for value in values)
+    if have_same_keys and any(map(is_known, values[0])) and not any(map(is_known, document)):
+        return values
+    return []
 
 
 def _by_column(document: Mapping[str, Any]) -> list[Any]:
-    """The rows where each column is a list: `{"prompt": ["Hi", ...], "response": ["Hello!", ...]}`."""
+    """Return rows stored column by column: `{"prompt": ["Hi", ...], "response": ["Hello!", ...]}`."""
     prompts = next((document[name] for name in column_names("prompt") if name in document), None)
-    kinds = {type(prompt) for prompt in prompts} if isinstance(prompts, list) else set()
-    if kinds not in ({str}, {list}) or any(
-        not isinstance(value, list) or len(value) != len(prompts or ()) for value in document.values()
-    ):
+    if not isinstance(prompts, list) or {type(prompt) for prompt in prompts} not in ({str}, {list}):
+        return []
+    if any(not isinstance(value, list) or len(value) != len(prompts) for value in document.values()):
         return []
     return [dict(zip(document, row, strict=True)) for row in zip(*document.values(), strict=True)]
 
 
 def as_conversation(row: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The messages of a request and its answer as one conversation. Other rows are unchanged."""
-    for asked, said in () if "messages" in row else _LOGS:
-        if asked not in row:
+    """Merge a logged API request and its reply into one conversation. Other rows are unchanged."""
+    if "messages" in row:
+        return row
+    for request_key, response_key in _LOGS:
+        if request_key not in row:
             continue
-        request, answer = _body(row[asked]), _body(row.get(said))
-        if isinstance(request.get("messages"), list) and (message := _message(answer)):
-            others = {name: value for name, value in row.items() if name not in (asked, said)}
-            about = {name: request[name] for name in _OF_REQUESTS if name in request}
-            return {**others, **about, "messages": [*request["messages"], message]}
+        request = _body(row[request_key])
+        if not isinstance(request.get("messages"), list):
+            continue
+        message = _message(_body(row.get(response_key)))
+        if message:
+            others = {name: value for name, value in row.items() if name not in (request_key, response_key)}
+            settings = {name: request[name] for name in _OF_REQUESTS if name in request}
+            return {**others, **settings, "messages": [*request["messages"], message]}
     return row
 
 
 def _body(part: Any) -> Mapping[str, Any]:
-    """What was sent, without its headers."""
-    part = part.get("body", part) if isinstance(part, Mapping) else None
-    return part if isinstance(part, Mapping) else {}
+    """Return the body of a logged request or response, without its headers."""
+    if not isinstance(part, Mapping):
+        return {}
+    body = part.get("body", part)
+    return body if isinstance(body, Mapping) else {}
 
 
-def _message(answer: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The message in an answer: OpenAI's only choice, Ollama's `message`, or the answer itself, as Anthropic sends it."""
-    choices = answer.get("choices")
-    only = choices[0] if isinstance(choices, list) and len(choices) == 1 and isinstance(choices[0], Mapping) else answer
-    message = only.get("message", only)
-    known = ("role", "content", "tool_calls", "reasoning_content")
-    return (
-        {name: message[name] for name in known if message.get(name)}
-        if isinstance(message, Mapping) and "role" in message
-        else None
-    )
+def _message(reply: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the message in an API reply: OpenAI's only choice, Ollama's `message`, or for Anthropic the reply itself."""
+    choices = reply.get("choices")
+    if isinstance(choices, list) and len(choices) == 1 and isinstance(choices[0], Mapping):
+        reply = choices[0]
+    message = reply.get("message", reply)
+    if not isinstance(message, Mapping) or "role" not in message:
+        return None
+    names = ("role", "content", "tool_calls", "reasoning_content")
+    return {name: message[name] for name in names if message.get(name)}

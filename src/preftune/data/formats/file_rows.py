@@ -1,4 +1,4 @@
-"""The rows of one file, each with its place: JSON, JSON lines, tables, workbooks, plain text, Parquet and Arrow."""
+"""File readers that yield rows with their location: JSON, JSON lines, CSV, TSV, plain text, Parquet and Arrow."""
 
 from __future__ import annotations
 
@@ -27,34 +27,41 @@ WRITTEN = (*_ENDINGS, *(f"{ending}.gz" for ending in _ENDINGS))
 SUFFIXES = (*WRITTEN, ".parquet", ".arrow")
 TEXT = (".txt",)
 """Files with one prompt a line."""
-LARGEST_ROW, MOST_COLUMNS, DEEPEST = 64 << 20, 2_000, 100
-"""Limits of a row: bytes, columns, and levels of lists and objects."""
+LARGEST_ROW = 64 << 20
+MOST_COLUMNS = 2_000
+DEEPEST = 100
+"""The maximum nesting of lists and objects in a row."""
 LARGEST_WHOLE = 4 << 30
-"""Bytes of a file that is read as a whole: JSON documents, tables, workbooks. JSON lines and Parquet files have no limit."""
+"""The limit for files that are read at once: JSON documents, tables, workbooks. JSON lines and Parquet have none."""
 _TIME = r"\d{1,4}[./-]\d{1,2}[./-]\d{2,4},? \d{1,2}:\d\d"
 _NAME_AND_TIME = rf"[^\n]{{1,40}} {_TIME}[\d:]*[ \r]*\n"
 _CHAT = re.compile(rf"[\u200e\u200f\s]*\[?{_TIME}[^\n]*(?:\] | - )|{_NAME_AND_TIME}(?:[^\n]+\n)+\s*\n{_NAME_AND_TIME}")
-"""How a chat begins that WhatsApp, WeChat and similar programs export: with a time, or with a name and a time."""
+"""The start of a chat exported from WhatsApp, WeChat and similar apps: a time, or a name and a time."""
 _BOM = b"\xef\xbb\xbf"
 
 
 class SourceRow(NamedTuple):
-    """A row and its file:line. `row` is a RowError if the line holds no JSON object, and a record where the source holds records."""
+    """A row and its file:line. `row` is a RowError if it is unreadable, and an `Example` if the source holds records."""
 
     where: str
     row: Any
 
 
 def reader_of(path: Path) -> Callable[[Path, str], Iterator[SourceRow]]:
-    """What reads a file of this ending. Both .json and .jsonl files may hold JSON or JSON lines: the content says it."""
+    """Return the reader for a file's suffix. For .json and .jsonl the content decides between JSON and JSON lines."""
     ending = path.name.lower().removesuffix(".gz").rpartition(".")[2]
-    return {"parquet": parquet, "arrow": arrow, "csv": delimited, "tsv": delimited, "txt": prompts}.get(
-        ending, json_file
-    )
+    readers: dict[str, Callable[[Path, str], Iterator[SourceRow]]] = {
+        "parquet": parquet,
+        "arrow": arrow,
+        "csv": delimited,
+        "tsv": delimited,
+        "txt": prompts,
+    }
+    return readers.get(ending, json_file)
 
 
 def prompts(path: Path, name: str) -> Iterator[SourceRow]:
-    """One prompt a line, or a table."""
+    """Read a .txt file with one prompt per line, or with a table."""
     text = _text(path, name)
     if cells.is_table(text):
         yield from delimited(path, name)
@@ -68,7 +75,7 @@ def prompts(path: Path, name: str) -> Iterator[SourceRow]:
 
 
 def _open(path: Path) -> IO[bytes]:
-    """The bytes of a text file as UTF-8, whatever it is written in. Broken characters stay broken: the rows with them are named."""
+    """Open a text file transcoded to UTF-8. Invalid bytes are preserved, so that their rows can be reported."""
     encoding = _encoding(path, path.stat().st_mtime_ns)
     if encoding.startswith("utf-8"):
         return _raw(path)
@@ -84,25 +91,31 @@ def _open(path: Path) -> IO[bytes]:
 
 
 def guessed_encoding(path: Path) -> str:
-    """How a text file is written that is not in Unicode, as a guess: a key of ENCODINGS. Empty for all other files."""
-    encoding = _encoding(path, path.stat().st_mtime_ns) if path.name.lower().endswith((*TEXT, *WRITTEN)) else "utf-8"
+    """Return the guessed encoding (a key of ENCODINGS) of a non-Unicode text file; "" for all other files."""
+    if not path.name.lower().endswith((*TEXT, *WRITTEN)):
+        return ""
+    encoding = _encoding(path, path.stat().st_mtime_ns)
     return "" if encoding.startswith("utf") else encoding
 
 
 def about_encoding(path: Path, name: str) -> tuple[str, ...]:
-    """A line about a text file that is not in Unicode."""
+    """Return a notice if a text file is not in Unicode."""
+    encoding = guessed_encoding(path)
+    if not encoding:
+        return ()
     text = "{name} is read as {encoding}. If letters are wrong, save it as UTF-8."
-    return (t(text, name, t(ENCODINGS[encoding])),) if (encoding := guessed_encoding(path)) else ()
+    return (t(text, name, t(ENCODINGS[encoding])),)
 
 
 @lru_cache(maxsize=64)
-def _encoding(path: Path, changed: int) -> str:
+def _encoding(path: Path, mtime_ns: int) -> str:
+    """Detect a file's encoding. `mtime_ns` only invalidates the cache."""
     with _raw(path) as file:
         return written_in(file)
 
 
 def _whole(file: IO[bytes], name: str) -> bytes:
-    """All bytes of a file. Raises UserError if they are too many, also of a packed one."""
+    """Read all bytes of a file. Raises UserError if they exceed the limit after decompression."""
     content = file.read(LARGEST_WHOLE + 1)
     if len(content) > LARGEST_WHOLE:
         raise UserError(
@@ -114,10 +127,13 @@ def _whole(file: IO[bytes], name: str) -> bytes:
 
 
 def _raw(path: Path) -> IO[bytes]:
-    return gzip.open(path, "rb") if path.name.lower().endswith(".gz") else path.open("rb")  # type: ignore[return-value]
+    if path.name.lower().endswith(".gz"):
+        return gzip.open(path, "rb")  # type: ignore[return-value]
+    return path.open("rb")
 
 
 def json_file(path: Path, name: str) -> Iterator[SourceRow]:
+    """Read a JSON document or JSON lines, whichever the file holds."""
     with _open(path) as file:
         start = file.read(4096)
     first = start.removeprefix(_BOM).lstrip()[:1]
@@ -129,10 +145,11 @@ def json_file(path: Path, name: str) -> Iterator[SourceRow]:
 
 
 def _has_object_lines(path: Path) -> bool:
-    """Whether a .json file holds JSON lines: its first line is a whole object (or a broken one), and another line follows."""
+    """Return whether a .json file holds JSON lines: its first line is a whole (or broken) object, and more follow."""
     with _open(path) as file:
         lines = (line for line in file if line.removeprefix(_BOM).strip())
-        first, second = next(lines), next(lines, None)
+        first = next(lines)
+        second = next(lines, None)
     try:
         return second is not None and isinstance(json.loads(first.decode("utf-8-sig")), dict)
     except (ValueError, RecursionError):
@@ -140,7 +157,7 @@ def _has_object_lines(path: Path) -> bool:
 
 
 def _lines(path: Path, name: str) -> Iterator[SourceRow]:
-    """JSON lines. Only \\n ends a line: U+2028 and similar characters are text. Blank lines are skipped."""
+    """Read JSON lines, skipping blank ones. Only \\n ends a line: U+2028 and similar characters are text."""
     with _open(path) as file:
         for number, line in enumerate(iter(lambda: file.readline(LARGEST_ROW + 1), b""), 1):
             where = f"{name}:{number}"
@@ -172,13 +189,12 @@ _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" el
 
 
 def as_row(value: Any) -> Any:
-    """The value if it is a sound object, or a conversation without one; else a RowError."""
-    value = {"messages": value} if are_turns(value) else value
-    return (
-        sound(as_conversation(value))
-        if isinstance(value, dict)
-        else RowError("not_an_object", f"it is a {type(value).__name__}")
-    )
+    """Return a JSON object or a bare list of messages as a validated row; a RowError for anything else."""
+    if are_turns(value):
+        value = {"messages": value}
+    if not isinstance(value, dict):
+        return RowError("not_an_object", f"it is a {type(value).__name__}")
+    return sound(as_conversation(value))
 
 
 def sound(value: Any) -> Any:
@@ -197,7 +213,7 @@ def sound(value: Any) -> Any:
 
 
 def _is_deep(value: Any) -> bool:
-    """Whether lists and objects are nested in more than `DEEPEST` levels."""
+    """Return whether lists and objects are nested deeper than `MAX_ROW_DEPTH`."""
     level = [value]
     for _ in range(DEEPEST):
         nested = (item.values() if isinstance(item, dict) else item for item in level)
@@ -208,7 +224,7 @@ def _is_deep(value: Any) -> bool:
 
 
 def _document(path: Path, name: str) -> Iterator[SourceRow]:
-    """One JSON document: an array of rows, or an object that holds them."""
+    """Read one JSON document: an array of rows, or an object that holds them."""
     text = _text(path, name)
     if text.lstrip().startswith("["):
         yield from _array(text, name)
@@ -227,28 +243,31 @@ def _text(path: Path, name: str) -> str:
 
 
 def _array(text: str, name: str) -> Iterator[SourceRow]:
-    """The rows of an array with the lines they start on. They are decoded one by one, so that an error names its line."""
+    """Yield the rows of a JSON array with their lines. They are decoded one by one, so that an error names its line."""
     space = re.compile(r"[ \t\r\n]*")
 
-    def skip(at: int) -> int:
-        return space.match(text, at).end()  # type: ignore[union-attr]  # the pattern matches everywhere
+    def skip_space(start: int) -> int:
+        return space.match(text, start).end()  # type: ignore[union-attr]  # the pattern matches everywhere
 
-    at, line, counted = skip(skip(0) + 1), 1, 0
-    closed = text[at : at + 1] == "]"
+    position = skip_space(skip_space(0) + 1)
+    line = 1
+    counted_to = 0
+    closed = text[position : position + 1] == "]"
     while not closed:
-        line, counted = line + text.count("\n", counted, at), at
+        line += text.count("\n", counted_to, position)
+        counted_to = position
         try:
-            row, at = _DECODER.raw_decode(text, at)
+            row, position = _DECODER.raw_decode(text, position)
         except (ValueError, RecursionError) as error:
             raise _broken(error, text, name) from None
         yield SourceRow(f"{name}:{line}", as_row(row))
-        at = skip(at)
-        closed = text[at : at + 1] == "]"
-        if not closed and text[at : at + 1] != ",":
-            raise _broken(json.JSONDecodeError("Expecting ',' or ']'", text, at), text, name)
-        at = skip(at + 1)
-    if at < len(text) and text[at:].strip(" \t\r\n]"):
-        raise _broken(json.JSONDecodeError("Extra data", text, at), text, name)
+        position = skip_space(position)
+        closed = text[position : position + 1] == "]"
+        if not closed and text[position : position + 1] != ",":
+            raise _broken(json.JSONDecodeError("Expecting ',' or ']'", text, position), text, name)
+        position = skip_space(position + 1)
+    if position < len(text) and text[position:].strip(" \t\r\n]"):
+        raise _broken(json.JSONDecodeError("Extra data", text, position), text, name)
 
 
 def _broken(error: Exception, text: str, name: str) -> UserError:
@@ -261,21 +280,22 @@ def _broken(error: Exception, text: str, name: str) -> UserError:
 
 
 def delimited(path: Path, name: str, heading: int | None = None) -> Iterator[SourceRow]:
-    """CSV or TSV; `heading` is as in `cells.table`."""
+    """Read a CSV or TSV file. `heading` is as in `cells.iter_named_rows`."""
     for line, row in cells.rows(_text(path, name), name, tabs=_has_tabs(path), heading=heading):
         yield SourceRow(f"{name}:{line}", row if isinstance(row, RowError) else sound(row))
 
 
 def delimited_top(path: Path, name: str, heading: int | None) -> tuple[list[cells.Record], cells.Heading]:
-    """The first rows as they are in the file, and the names of the columns."""
+    """Return the first raw records of a CSV or TSV file, and its header."""
     text = _text(path, name).encode(errors="replace").decode()  # broken characters are shown as question marks
     first = cells.beginning(cells.records(text, name, tabs=_has_tabs(path))[1])
     return first, cells.heading_of(first, heading)
 
 
 def delimited_cells(path: Path, name: str) -> list[list[str]]:
-    """All rows as they are in the file."""
-    return [list(cells) for _, cells in cells.records(_text(path, name), name, tabs=_has_tabs(path))[1]]
+    """Return the cells of all raw records of a CSV or TSV file."""
+    _, records = cells.records(_text(path, name), name, tabs=_has_tabs(path))
+    return [list(record) for _, record in records]
 
 
 def _has_tabs(path: Path) -> bool:
@@ -283,6 +303,7 @@ def _has_tabs(path: Path) -> bool:
 
 
 def parquet(path: Path, name: str) -> Iterator[SourceRow]:
+    """Read a Parquet file batch by batch."""
     import pyarrow  # type: ignore[import-untyped]
     import pyarrow.parquet  # type: ignore[import-untyped]
 
@@ -295,7 +316,7 @@ def parquet(path: Path, name: str) -> Iterator[SourceRow]:
 
 
 def arrow(path: Path, name: str) -> Iterator[SourceRow]:
-    """What `datasets` saves: Arrow's stream format, or its file format."""
+    """Read a file saved by `datasets`, in Arrow's stream format or its file format."""
     import pyarrow
     import pyarrow.ipc  # type: ignore[import-untyped]
 
@@ -318,8 +339,9 @@ def _batches(batches: Iterable[Any], name: str) -> Iterator[SourceRow]:
 
 
 def jsonable(value: Any) -> Any:
-    """Arrow and Hub values as JSON data. Dates, decimals and bytes become text, images `data:` addresses."""
-    if (image := portable(value)) is not None:
+    """Convert Arrow and Hub values to JSON data. Dates, decimals and bytes become text, and images `data:` URLs."""
+    image = portable(value)
+    if image is not None:
         return image
     if isinstance(value, dict):
         return {
@@ -332,4 +354,6 @@ def jsonable(value: Any) -> Any:
         return value.decode("utf-8", errors="replace")
     if value != value:
         return None  # NaN is what pandas and Arrow write for a missing value
-    return value if value is None or isinstance(value, (str, int, float, bool)) else str(value)
+    if value is None or isinstance(value, (str, int, float, bool)):
+        return value
+    return str(value)

@@ -1,4 +1,4 @@
-"""Rows from files, directories, the bundled samples and the Hugging Face Hub, each with its file:line."""
+"""Resolve data sources: files, directories and their splits, bundled samples, the Hugging Face Hub and ModelScope."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import importlib.resources
 import json
 import re
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -36,13 +36,13 @@ from preftune.runs import modelscope
 from preftune.runs.hub import is_offline, is_reachable, way_on
 
 TABLES = (".csv", ".tsv", *WORKBOOKS)
-"""Files with a row that has the names of the columns."""
+"""Files with a header row."""
 SOURCES = {"feedback": "preftune.feedback.export:read_project"}
-"""Records that are in no file: for the word before a colon, as in `feedback:FOLDER`, a function from the rest to the records."""
+"""Sources that are not files: maps the prefix in `feedback:FOLDER` to a function that takes the rest and returns records."""
 _PACKED = (".zip", ".tar", ".gz", ".tgz", ".bz2", ".xz", ".zst", ".7z", ".rar")
 BUNDLED = "sample:"
 _NAMED = 20
-"""Names of configs that an error shows at most."""
+"""The maximum number of configs or splits listed in an error."""
 _HUB_ID = re.compile(r"[\w.-]+/[\w.-]+(/[\w.-]+)?(:[\w.\-+\[\]%:]+)?")
 _OF_MODELS = ("config.json", "adapter_config.json")
 _SPLITS = {
@@ -50,7 +50,7 @@ _SPLITS = {
     "validation": ("validation", "valid", "val", "dev"),
     "test": ("test", "testing", "eval", "evaluation"),
 }
-"""The words in a file's path that say which split it is, as the library `datasets` reads them."""
+"""The words in a file's path that identify its split, as in the `datasets` library."""
 _SHARD = re.compile(r"(\w+)-\d{5}-of-\d{5}")
 """How the Hub names the files of a split: `train_prefs-00000-of-00002.parquet`."""
 _NOT_DATA = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
@@ -61,7 +61,7 @@ class AmbiguousSplit(UserError):
 
 
 class DataSource(NamedTuple):
-    """One file or Hub data set: its name for messages, its rows, its bytes in chunks for the hash, and lines about how it is read."""
+    """One file or Hub dataset: its name for messages, its rows, its bytes in chunks for hashing, and notices."""
 
     name: str
     rows: Callable[[], Iterator[SourceRow]]
@@ -72,18 +72,22 @@ class DataSource(NamedTuple):
 def sources(
     source: str | Path | DataSource | Sequence[str | Path | DataSource], *, merge_splits: bool = False
 ) -> list[DataSource]:
-    """All files of the source; those of a directory sorted by name. Raises UserError for missing files.
+    """Return all files of a source; those of a directory are sorted by name. Raises UserError for missing files.
 
     `merge_splits` reads splits such as `train_sft` and `train_prefs` as one, for runs of earlier releases that did so.
     """
     parts = [source] if isinstance(source, str | Path | DataSource) else source
-    return [
-        file for part in parts for file in ([part] if isinstance(part, DataSource) else _resolve(part, merge_splits))
-    ]
+    resolved = []
+    for part in parts:
+        if isinstance(part, DataSource):
+            resolved.append(part)
+        else:
+            resolved.extend(_resolve(part, merge_splits))
+    return resolved
 
 
 def sha256(files: Sequence[DataSource]) -> str:
-    """Hash of the bytes of all files in order. Each is followed by its length, so that moving bytes between files changes the hash."""
+    """Return the SHA-256 of all files in order. Their lengths are included, so moving bytes between files changes it."""
     digest = hashlib.sha256()
     for file in files:
         size = 0
@@ -105,61 +109,77 @@ def _resolve(source: str | Path, merge_splits: bool) -> Iterator[DataSource]:
         return
     if text.startswith(modelscope.PREFIX):
         name, _, split = place.partition(":")
-        data_files = lambda paths: [path for path in paths if is_data_name(path) and Path(path).name not in _NOT_DATA]
-        yield from _directory(
-            modelscope.snapshot(modelscope.PREFIX + name, "datasets", data_files), split or None, merge_splits
-        )
+        snapshot = modelscope.snapshot(modelscope.PREFIX + name, "datasets", _filter_data_paths)
+        yield from _directory(snapshot, split or None, merge_splits)
         return
+    yield from _resolve_path_or_hub_id(source, merge_splits)
+
+
+def _filter_data_paths(paths: Iterable[str]) -> list[str]:
+    return [path for path in paths if is_data_name(path) and Path(path).name not in _NOT_DATA]
+
+
+def _resolve_path_or_hub_id(source: str | Path, merge_splits: bool) -> Iterator[DataSource]:
+    """Resolve a file, a directory, `DIRECTORY:SPLIT`, `WORKBOOK:SHEET` or a Hub dataset."""
+    text = str(source)
     path = Path(source).expanduser()
     if path.is_dir():
         if any((path / name).is_file() for name in _OF_MODELS):
             what = "this is a model's directory, not data"
             raise UserError(what, where=text, fix="Give files of records; `evaluate --reference` compares two models")
         yield from _directory(path, None, merge_splits)
-    elif ":" in text and not path.exists() and (folder := Path(text.rpartition(":")[0]).expanduser()).is_dir():
-        yield from _directory(folder, text.rpartition(":")[2], merge_splits)
-    elif path.exists():
-        if not is_data_name(path.name):
-            if path.name.lower().endswith(_PACKED):
-                raise UserError("this file is packed", where=text, fix="Unpack it, and give the files that are in it")
-            known = t(
-                "Save it as .xlsx, .csv or .jsonl. Known endings: {endings}", ", ".join((*SUFFIXES, *WORKBOOKS, *TEXT))
-            )
-            raise UserError("unknown file type", where=text, fix=known)
+        return
+    if path.exists():
+        _require_data_name(path, text)
         yield _file(path, text)
-    elif (
-        ":" in text
-        and (workbook := Path(text.rpartition(":")[0]).expanduser()).is_file()
-        and workbook.name.lower().endswith(WORKBOOKS)
-    ):
-        yield _file(workbook, text, text.rpartition(":")[2])
-    elif _HUB_ID.fullmatch(text) and not is_data_name(text) and not path.parent.is_dir():
+        return
+    if ":" in text:
+        before_colon, _, selector = text.rpartition(":")
+        container = Path(before_colon).expanduser()
+        if container.is_dir():
+            yield from _directory(container, selector, merge_splits)
+            return
+        if container.is_file() and container.name.lower().endswith(WORKBOOKS):
+            yield _file(container, text, selector)
+            return
+    if _HUB_ID.fullmatch(text) and not is_data_name(text) and not path.parent.is_dir():
         yield _hub(text)
-    else:
-        near = closest(path.name, [other.name for other in path.parent.glob("*")])
-        fix = t("Did you mean {near}?", path.with_name(near)) if near else "Check the path"
-        raise UserError("no such file or directory", where=text, fix=fix)
+        return
+    near = closest(path.name, [other.name for other in path.parent.glob("*")])
+    fix = t("Did you mean {near}?", path.with_name(near)) if near else "Check the path"
+    raise UserError("no such file or directory", where=text, fix=fix)
+
+
+def _require_data_name(path: Path, where: str) -> None:
+    """Raise UserError if no reader supports the file's suffix."""
+    if is_data_name(path.name):
+        return
+    if path.name.lower().endswith(_PACKED):
+        raise UserError("this file is packed", where=where, fix="Unpack it, and give the files that are in it")
+    fix = t("Save it as .xlsx, .csv or .jsonl. Known endings: {endings}", ", ".join((*SUFFIXES, *WORKBOOKS, *TEXT)))
+    raise UserError("unknown file type", where=where, fix=fix)
 
 
 def table_of(path: Path, sheet: str | None = None, heading: int | None = None) -> DataSource:
-    """A table whose columns have their names in the row `heading`; 0 says that no row has them. Else the row is found."""
+    """Return the source of a table whose header is on line `heading`: 0 for no header, None to detect it."""
     return _file(path, str(path), sheet, heading)
 
 
 def top_of(path: Path, sheet: str | None = None, heading: int | None = None) -> tuple[list[Record], Heading]:
-    """The first rows of a table as they are in the file, and the names that its columns get."""
+    """Return the first raw records of a table, and its header."""
     if path.name.lower().endswith(WORKBOOKS):
         return sheet_top(path, str(path), sheet, heading)
     return delimited_top(path, str(path), heading)
 
 
 def is_data_name(name: str, *, alone: bool = True) -> bool:
-    """Whether a file of this name can hold records. A folder's .txt files are not read: most say something about it."""
-    return name.lower().endswith((*SUFFIXES, *WORKBOOKS, *(TEXT if alone else ())))
+    """Return whether a file of this name can hold records. A .txt file counts only `alone`: in a folder most are notes."""
+    lowered = name.lower()
+    return lowered.endswith((*SUFFIXES, *WORKBOOKS)) or (alone and lowered.endswith(TEXT))
 
 
 def left_out(source: str) -> list[str]:
-    """Files of a directory that are not read because they are of another split than the training data."""
+    """Return the files of a directory that are not read because they are not in the training split."""
     folder = Path(source).expanduser()
     if not folder.is_dir():
         return []
@@ -172,36 +192,35 @@ def left_out(source: str) -> list[str]:
 
 def _files(folder: Path) -> dict[Path, str | None]:
     """The data files of a directory with their splits."""
-    inside = {
-        file: file.relative_to(folder)
-        for file in sorted(folder.rglob("*"))
-        if file.is_file() and file.name not in _NOT_DATA
-    }
-    is_hidden = lambda path: any(part.startswith((".", "cache-", "~$")) for part in path.parts)
-    return {
-        file: _split_of(path)
-        for file, path in inside.items()
-        if is_data_name(file.name, alone=False) and not is_hidden(path)
-    }
+    splits = {}
+    for file in sorted(folder.rglob("*")):
+        if not file.is_file() or file.name in _NOT_DATA:
+            continue
+        relative = file.relative_to(folder)
+        is_hidden = any(part.startswith((".", "cache-", "~$")) for part in relative.parts)
+        if is_data_name(file.name, alone=False) and not is_hidden:
+            splits[file] = _split_of(relative)
+    return splits
 
 
 def _directory(folder: Path, split: str | None, merge_splits: bool) -> Iterator[DataSource]:
-    """The data files of a directory, or of one split. Files of other splits are left out where there are some to train on."""
+    """Yield the data files of one split of a directory: by default the training split, or all files if it has none."""
     files = _files(folder)
     if not files:
         raise UserError(
             "the directory has no data files", where=str(folder), fix=t("Known endings: {endings}", ", ".join(SUFFIXES))
         )
-    splits = sorted({name for name in files.values() if name})
     declared = {file: _declared_split(file, folder) for file in files}
     kind = next((name for name, words in _SPLITS.items() if split in words), None)
-    if split is not None and kind is None:
+    if kind:
+        selected = [file for file, guessed in files.items() if guessed == kind]
+    elif split is not None:
         selected = [file for file in files if split == (declared[file] or file.name.partition(".")[0])]
     else:
-        wanted = {kind} if kind else {"train", None} & {*files.values()} or {*splits}
-        selected = [file for file, known in files.items() if known in wanted]
+        selected = [file for file, guessed in files.items() if guessed in ("train", None)] or list(files)
     if not selected:
-        names = sorted({name for file, known in files.items() if (name := declared[file] or known)})
+        all_splits = (declared[file] or guessed for file, guessed in files.items())
+        names = sorted({name for name in all_splits if name})
         there = t("There are {splits}", ", ".join(names)) if names else "Give the directory alone, or its files"
         raise UserError(t("no file is of the split {split!r}", kind or split), where=str(folder), fix=there)
     if not merge_splits:
@@ -210,15 +229,17 @@ def _directory(folder: Path, split: str | None, merge_splits: bool) -> Iterator[
 
 
 def _declared_split(file: Path, folder: Path) -> str | None:
-    """The name of a file's split, where the layout is that of the Hub or of `save_to_disk`; None for other files."""
+    """Return a file's split if the layout is that of the Hub or of `save_to_disk`; otherwise None."""
     if (file.parent.parent / "dataset_dict.json").is_file() and file.parent != folder:
         return file.parent.name
     shard = _SHARD.match(file.name)
-    return shard[1] if shard and shard[1] != "data" else None  # `save_to_disk` calls the shards of every split `data`
+    if shard and shard[1] != "data":  # `save_to_disk` calls the shards of every split `data`
+        return shard[1]
+    return None
 
 
 def _one_split(declared: Mapping[Path, str | None], preferred: str, folder: Path) -> list[Path]:
-    """The files without those of other declared splits than `preferred`. Raises AmbiguousSplit if several have other names."""
+    """Drop the files of declared splits other than `preferred`. Raises AmbiguousSplit if it is not among several."""
     names = sorted({name for name in declared.values() if name})
     if len(names) > 1 and preferred not in names:
         what = t("the directory has several splits: {splits}", ", ".join(names))
@@ -227,11 +248,12 @@ def _one_split(declared: Mapping[Path, str | None], preferred: str, folder: Path
 
 
 def _split_of(path: Path) -> str | None:
-    """The split that a file's name says, or else the names of its folders."""
+    """Guess the split from a file's name, or else from the names of its folders."""
     for part in reversed(path.parts):
         words = re.findall("[a-z]+", part.lower())
-        if known := next((split for split, names in _SPLITS.items() if any(name in words for name in names)), None):
-            return known
+        for split, names in _SPLITS.items():
+            if any(name in words for name in names):
+                return split
     return None
 
 
@@ -246,7 +268,7 @@ def bundled(text: str) -> Path:
 
 
 def _file(path: Path, name: str, sheet: str | None = None, heading: int | None = None) -> DataSource:
-    """A file with the reader for its ending. `sheet` is one of a workbook's; its first one with rows unless given."""
+    """Return the source of one file. `sheet` selects a workbook's sheet; the default is the first one with rows."""
     is_workbook = path.name.lower().endswith(WORKBOOKS)
     reader: Callable[[Path, str], Iterator[SourceRow]] = reader_of(path)
     if is_workbook:
@@ -263,14 +285,14 @@ def _file(path: Path, name: str, sheet: str | None = None, heading: int | None =
             while chunk := file.read(1 << 20):
                 yield chunk
 
-    return DataSource(
-        name, rows, chunks, partial(not_read, path, name, sheet) if is_workbook else partial(about_encoding, path, name)
-    )
+    if is_workbook:
+        return DataSource(name, rows, chunks, partial(not_read, path, name, sheet))
+    return DataSource(name, rows, chunks, partial(about_encoding, path, name))
 
 
 @contextmanager
 def _explained(name: str) -> Iterator[None]:
-    """What keeps a file from being read, for the user."""
+    """Turn I/O and decompression errors into UserError."""
     try:
         yield
     except OSError as error:  # also a broken gzip stream
@@ -283,15 +305,19 @@ def _explained(name: str) -> Iterator[None]:
 
 
 def _of_records(text: str, records: Sequence[Example]) -> DataSource:
-    """Records that are in no file. Their hash is that of the rows that they would be."""
-    rows = lambda: (SourceRow(f"{text}:{record.where}", record) for record in records)
-    return DataSource(
-        text, rows, lambda: (json.dumps(own_row(record), sort_keys=True).encode() + b"\n" for record in records)
-    )
+    """Return a source of in-memory records. They are hashed as rows of the native format."""
+
+    def rows() -> Iterator[SourceRow]:
+        return (SourceRow(f"{text}:{record.where}", record) for record in records)
+
+    def chunks() -> Iterator[bytes]:
+        return (json.dumps(own_row(record), sort_keys=True).encode() + b"\n" for record in records)
+
+    return DataSource(text, rows, chunks)
 
 
 def _hub(text: str) -> DataSource:
-    """A Hugging Face Hub data set, `owner/name`, `owner/name:split` or `owner/name/subset:split`; the default split is train."""
+    """Return the source of a Hugging Face Hub dataset, `owner/name[/subset][:split]`. The default split is train."""
     name, _, split = text.partition(":")
     loaded: list[Any] = []
 
@@ -309,9 +335,10 @@ def _hub(text: str) -> DataSource:
 
 
 def load_split(name: str, split: str, text: str) -> Any:
-    """The rows of a data set, `owner/name` or `owner/name/config`; `text` is what the user wrote. Raises UserError with the way on."""
+    """Load a split of the Hub dataset `owner/name[/config]`. Raises UserError, located at the user's `text`."""
     owner, name, *config = name.split("/")
-    _ = is_offline() or is_reachable()  # if not, it reads at once what is on this machine
+    if not is_offline():
+        is_reachable()  # if the Hub is unreachable, the local cache is then read without delay
     try:
         import datasets
 
@@ -319,10 +346,13 @@ def load_split(name: str, split: str, text: str) -> Any:
     except Exception as error:  # datasets passes on the errors of many libraries
         reason, _, more = str(error).strip().partition("\n")
         names = re.findall(r"'([^']+)'", (re.search(r"\[.*?\]", more or reason) or [""])[0])
-        listed = f"{', '.join(names[:_NAMED])}{' ...' if len(names) > _NAMED else ''}"
+        listed = ", ".join(names[:_NAMED])
+        if len(names) > _NAMED:
+            listed += " ..."
         if names and "onfig" in reason:
             what = "there is no config {config!r}; choose one of {names}"
-            what = what if config else "this data set has several configs; choose one of {names}"
+            if not config:
+                what = "this data set has several configs; choose one of {names}"
             fix = t("Write {name}.", "/".join([owner, name, names[0]]))
             raise UserError(t(what, *config[:1], listed), where=text, fix=fix) from error
         if names and "split" in reason:

@@ -10,7 +10,7 @@ from preftune.data.records import Example
 
 
 def group_ranked_rows(examples: Sequence[Example]) -> list[Example] | None:
-    """Return one record for each prompt that has ranked rows, then the other records; None if there is nothing to group."""
+    """Return one record per prompt with ranked rows, then the other records; None if there is nothing to group."""
     ranked_prompts = {
         prompt_key(example) for example in examples if _is_single(example) and example.responses[0].rank is not None
     }
@@ -22,7 +22,7 @@ def group_ranked_rows(examples: Sequence[Example]) -> list[Example] | None:
 def group_scored_rows(examples: Sequence[Example]) -> list[Example] | None:
     """Return one record for each prompt that has scored rows, then the other records.
 
-    None unless at least half of the scored rows share their prompt with another: SFT data repeats a few prompts by chance.
+    Return None unless at least half of the scored rows share a prompt: SFT data repeats a few prompts by chance.
     """
     is_scored = [_is_single(example) and example.responses[0].score is not None for example in examples]
     sizes = Counter(
@@ -35,7 +35,7 @@ def group_scored_rows(examples: Sequence[Example]) -> list[Example] | None:
 
 
 def find_best_responses(examples: Sequence[Example]) -> dict[str, Example]:
-    """Return, by `prompt_key`, the single-response record with the highest score. Responses with `label: false` do not count."""
+    """Return the single-response record with the highest score for each `prompt_key`, ignoring `label: false`."""
     best: dict[str, tuple[float, Example]] = {}
     for example in examples:
         score = single_score(example)
@@ -48,16 +48,21 @@ def find_best_responses(examples: Sequence[Example]) -> dict[str, Example]:
 
 
 def is_outscored(example: Example, best: dict[str, Example]) -> bool:
-    """Whether another row has a response with a higher score to the same prompt. `best` is from `find_best_responses`."""
+    """Return whether another response to the same prompt has a higher score. `best` is from `find_best_responses`."""
     score = single_score(example)
-    if score is None or (other := best.get(prompt_key(example))) is None:
+    if score is None:
+        return False
+    other = best.get(prompt_key(example))
+    if other is None:
         return False
     return score < (single_score(other) or 0.0)
 
 
 def single_score(example: Example) -> float | None:
     """Return the score of a record's only response, if that is one number."""
-    score = example.responses[0].score if _is_single(example) else None
+    if not _is_single(example):
+        return None
+    score = example.responses[0].score
     return score if isinstance(score, int | float) else None
 
 

@@ -14,7 +14,7 @@ from preftune.data.records import Example
 
 LEGACY_REVISION = 1
 REVISION = 2
-"""Stored with each file's reading. Raise it when a file that could be read before gives other records, and undo the change here."""
+"""Stored with each file's reading. Raise it when a readable file gives different records, and undo the change here."""
 
 _TEXT_ONLY = {"alpaca": "output", "trl-completion": "completion", "trl-unpaired": "completion"}
 _WITH_LABEL_COLUMN = frozenset(
@@ -36,7 +36,7 @@ _WITH_LABEL_COLUMN = frozenset(
 
 
 def flip_negative_labels(row: Any, columns: Iterable[str]) -> Any:
-    """Revision 1 read the label -1 as true."""
+    """Turn the label -1 into 1, because revision 1 read it as true."""
     if not isinstance(row, Mapping):
         return row
     return {**row, **{column: 1 for column in columns if str(row.get(column)).strip() in ("-1", "-1.0")}}
@@ -50,11 +50,13 @@ def restore_row(row: Any, form: Format) -> Any:
         return RowError("wrong_type", f"{_TEXT_ONLY[form.name]} is a number, not text")
     if form.name == "two-responses":
         return flip_negative_labels(row, [column for column in row if column.startswith(("label_", "votes_"))])
-    return flip_negative_labels(row, ("label", "kto_tag") if form.name in _WITH_LABEL_COLUMN else ())
+    if form.name in _WITH_LABEL_COLUMN:
+        return flip_negative_labels(row, ("label", "kto_tag"))
+    return dict(row)
 
 
 def restore_record(record: Example | Dropped, form: Format) -> Example | Dropped:
-    """Revision 1 did not read the labels of responses in a list."""
+    """Remove the labels of responses in a list, which revision 1 did not read."""
     if isinstance(record, Dropped) or form.parse not in (several.listed, several.pro):
         return record
     return replace(record, responses=tuple(replace(response, label=None) for response in record.responses))

@@ -1,7 +1,8 @@
 """Open WebUI's exports of chats and of feedback.
 
-A chat is a tree: `history.messages` maps ids to messages with a `parentId`, and `history.currentId` ends the branch that the user saw last.
-Regenerated answers, and those of several models, are siblings. A thumb is `annotation.rating`, 1 or -1.
+A chat is a tree: `history.messages` maps ids to messages with a `parentId`, and `history.currentId` ends the branch
+that the user saw last. Regenerated answers, and those of several models, are siblings. A thumb is
+`annotation.rating`, 1 or -1.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def parse_last(row: Row) -> Example:
 
 
 def parse_all(row: Row) -> list[Example]:
-    """Return the records of a row. An unrated chat is one conversation; a rated one has a record for each answered question."""
+    """Return the records of a row: one for an unrated chat, and one per answered question for a rated chat."""
     chat = _find_chat(row)
     if "history" not in chat:
         raise RowError("missing_field", "history")
@@ -70,7 +71,7 @@ def parse_all(row: Row) -> list[Example]:
 
 
 def _parse_feedback(row: Row, chat: Node) -> Example:
-    """One rated answer. Its thumb is in `data`: the snapshot of the chat was taken before the thumb was saved."""
+    """Parse one rated answer. Its thumb is in `data`: the snapshot of the chat was taken before the thumb was saved."""
     if is_missing(row["data"].get("rating")):
         raise RowError("not_judged", "data.rating is empty")
     node = chat["history"]["messages"][row["meta"]["message_id"]]
@@ -78,7 +79,7 @@ def _parse_feedback(row: Row, chat: Node) -> Example:
 
 
 def _record(row: Row, chat: Node, question: Any, responses: Sequence[Response]) -> Example:
-    """The record of one question. Earlier answers are context only: each has a record of its own."""
+    """Build the record of one question. Earlier answers are context only: each has a separate record."""
     branch = _branch(chat["history"]["messages"], question)
     return example(row, _turns(chat, branch, learn_answers=False), responses, _USED_COLUMNS)
 
@@ -94,7 +95,9 @@ def _branch(nodes: Mapping[str, Node], last: Any) -> list[str]:
 
 def _turns(chat: Node, branch: Sequence[str], *, learn_answers: bool) -> tuple[Message, ...]:
     system = (chat.get("params") or {}).get("system")
-    turns: list[dict[str, Any]] = [{"role": "system", "content": system}] if system else []
+    turns: list[dict[str, Any]] = []
+    if system:
+        turns.append({"role": "system", "content": system})
     for key in branch:
         node = chat["history"]["messages"][key]
         turn = {"role": node.get("role"), "content": node.get("content")}
@@ -114,15 +117,13 @@ def _has_failed(node: Node) -> bool:
 
 
 def _response(node: Node, annotation: Node | None, parsed: Response | None = None) -> Response:
-    """An answer with its thumb as the label and its points as the score."""
+    """Build a response with its thumb as the label and its points as the score."""
     parsed = parsed or response_from(messages([{"role": "assistant", "content": node.get("content")}])[0])
     annotation = annotation or {}
     thumb = label(annotation["rating"]) if annotation.get("rating") else None
     score = number_or_none((annotation.get("details") or {}).get("rating"))
-    if (
-        score is not None and (score > _HIGHEST_NEGATIVE_SCORE) != thumb
-    ):  # left over from before the user changed the thumb
-        score = None
+    if score is not None and (score > _HIGHEST_NEGATIVE_SCORE) != thumb:
+        score = None  # left over from before the user changed the thumb
     comments = {name: annotation[name] for name in ("reason", "comment") if annotation.get(name)}
     finished = node.get("done") is not False
     response = Response(parsed.text, score=score, label=thumb, finished=finished, meta={**parsed.meta, **comments})

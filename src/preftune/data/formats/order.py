@@ -10,10 +10,11 @@ from preftune.data.records import Example
 
 
 def ordering(example: Example) -> list[float | None]:
-    """One number per response; higher is better, None is unknown.
+    """Return one number per response; higher is better, None is unknown.
 
-    Uses the first of these that the record has: comparisons (mean share of wins, as Copeland's score), ranks (negated), scores (`overall`
-    if they are mappings), labels. Ranks, scores or labels count only if at least two responses have them.
+    Uses the first of these that the record has: comparisons (mean share of wins, as in Copeland's score), ranks
+    (negated), scores (`overall` if they are mappings), labels. Ranks, scores or labels count only if at least two
+    responses have them.
     """
     if example.comparisons:
         won: dict[int, list[float]] = defaultdict(list)
@@ -28,28 +29,35 @@ def ordering(example: Example) -> list[float | None]:
         for response in responses
     ]
     labels = [None if response.label is None else float(response.label) for response in responses]
-    said: tuple[Sequence[float | None], ...] = (ranks, scores, labels)
-    return next(
-        (list(values) for values in said if sum(known is not None for known in values) >= min(2, len(values))),
-        [None] * len(ranks),
-    )
+    candidates: tuple[Sequence[float | None], ...] = (ranks, scores, labels)
+    for values in candidates:
+        if sum(value is not None for value in values) >= min(2, len(values)):
+            return list(values)
+    return [None] * len(ranks)
 
 
 def preferences(example: Example) -> dict[tuple[int, int], float]:
-    """{(i, j): share of judgements that prefer response i to j}, for i < j and known pairs only; 0.5 is a tie.
+    """Return {(i, j): share of annotations that prefer response i to j}, for known pairs with i < j; 0.5 is a tie.
 
-    Comparisons are averaged over annotators. Without comparisons, the numbers of `ordering` give 1, 0.5 or 0.
+    Comparisons are averaged over annotators. Without comparisons, `response_quality_values` gives 1, 0.5 or 0.
     """
     if example.comparisons:
         outcomes: dict[tuple[int, int], list[float]] = defaultdict(list)
-        for judged in example.comparisons:
-            first, second = sorted((judged.first, judged.second))
-            outcomes[first, second].append(judged.outcome if judged.first == first else 1 - judged.outcome)
+        for comparison in example.comparisons:
+            first, second = sorted((comparison.first, comparison.second))
+            outcome = comparison.outcome if comparison.first == first else 1 - comparison.outcome
+            outcomes[first, second].append(outcome)
         return {pair: sum(values) / len(values) for pair, values in outcomes.items()}
     known = [(index, value) for index, value in enumerate(ordering(example)) if value is not None]
     return {(i, j): 0.5 if a == b else float(a > b) for (i, a), (j, b) in combinations(known, 2)}
 
 
 def strict_pairs(example: Example) -> list[tuple[int, int]]:
-    """All (better, worse) pairs of response indices, without ties: K(K-1)/2 for K ranked responses."""
-    return [(i, j) if share > 0.5 else (j, i) for (i, j), share in preferences(example).items() if share != 0.5]
+    """Return all (better, worse) pairs of response indices, without ties: K(K-1)/2 for K ranked responses."""
+    pairs = []
+    for (i, j), share in preferences(example).items():
+        if share > 0.5:
+            pairs.append((i, j))
+        elif share != 0.5:
+            pairs.append((j, i))
+    return pairs

@@ -1,4 +1,4 @@
-"""Preftune's own format: one JSON object with all fields of the record."""
+"""Preftune's native format: one JSON object with all fields of the record."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _NESTED: dict[str, type] = {
 
 
 def own(row: Row) -> Example:
-    """The record of a row written by `own_row`. Raises RowError for unknown fields, wrong types and wrong indices."""
+    """Parse a row written by `to_native_row`. Raises RowError for unknown fields, wrong types and wrong indices."""
     _refuse_unknown(row, Example)
     try:
         record = _adapter().validate_python(dict(row))
@@ -49,7 +49,9 @@ def _with_lists(value: Any) -> Any:
     """The value with lists instead of tuples."""
     if isinstance(value, Mapping):
         return {name: _with_lists(item) for name, item in value.items()}
-    return [_with_lists(item) for item in value] if isinstance(value, list | tuple) else value
+    if isinstance(value, list | tuple):
+        return [_with_lists(item) for item in value]
+    return value
 
 
 @cache
@@ -64,8 +66,9 @@ def _refuse_unknown(row: Any, kind: type) -> None:
     for name, value in row.items():
         if name not in names:
             raise RowError("unknown_field", f"{name} in {kind.__name__}, which has {', '.join(sorted(names))}")
-        for item in value if name in _NESTED and isinstance(value, (list, tuple)) else ():
-            _refuse_unknown(item, _NESTED[name])
+        if name in _NESTED and isinstance(value, (list, tuple)):
+            for item in value:
+                _refuse_unknown(item, _NESTED[name])
 
 
 def _check_references(record: Example) -> None:
@@ -74,11 +77,13 @@ def _check_references(record: Example) -> None:
     for response in record.responses:
         _check_response(response)
     count = len(record.responses)
-    for judged in record.comparisons:
-        if not (0 <= judged.first < count and 0 <= judged.second < count and judged.first != judged.second):
-            raise RowError("bad_comparison", f"{judged.first} with {judged.second}, for {count} responses")
-        if not 0 <= judged.outcome <= 1:
-            raise RowError("bad_comparison", f"outcome {judged.outcome}")
+    for comparison in record.comparisons:
+        first = comparison.first
+        second = comparison.second
+        if not (0 <= first < count and 0 <= second < count and first != second):
+            raise RowError("bad_comparison", f"{first} with {second}, for {count} responses")
+        if not 0 <= comparison.outcome <= 1:
+            raise RowError("bad_comparison", f"outcome {comparison.outcome}")
 
 
 def _check_response(response: Response) -> None:

@@ -1,4 +1,4 @@
-"""Formats with chosen and rejected responses: pairs, and one chosen response with several rejected."""
+"""Preference formats (DPO, reward modeling): chosen and rejected pairs, or one chosen and several rejected."""
 
 from __future__ import annotations
 
@@ -23,16 +23,17 @@ _PAIR = ("chosen", "rejected")
 
 
 def trl_preference(row: Row) -> Example:
-    """TRL: `prompt`, `chosen`, `rejected`, as strings or lists of messages. Messages may include the prompt."""
+    """Parse TRL's `prompt`, `chosen` and `rejected`, as strings or lists of messages. Messages may include the prompt."""
     prompt = prompt_of(row["prompt"]) if "prompt" in row else ()
     return _preferred(row, prompt, ("prompt", *_PAIR), *need(row, *_PAIR))
 
 
 def chat_preference(row: Row) -> Example:
-    """ShareGPT and axolotl: `conversations` or `messages` is the prompt; `chosen` and `rejected` are turns or strings."""
+    """Parse ShareGPT and axolotl pairs: `conversations` or `messages`, with `chosen` and `rejected` as turns or strings."""
     field = "conversations" if "conversations" in row else "messages"
     turns, chosen, rejected = need(row, field, *_PAIR)
-    prompt, replies = messages(turns), [*_alternatives(chosen), *_alternatives(rejected)]
+    prompt = messages(turns)
+    replies = [*_alternatives(chosen), *_alternatives(rejected)]
     if _alone(replies):
         prompt = without_response(prompt, (response_of(reply) for reply in replies))
     return _preferred(row, prompt, (field, *_PAIR), chosen, rejected)
@@ -44,57 +45,62 @@ def is_swift(row: Row) -> bool:
 
 
 def swift_preference(row: Row) -> Example:
-    """ms-swift: `messages` end with the chosen response; the other one is in `rejected_response`, or at the end of `rejected_messages`."""
+    """Parse an ms-swift pair. `messages` end with the chosen response; the other is `rejected_response` or ends `rejected_messages`."""
     turns = need_list(row["messages"], "messages")
     rejected = row.get("rejected_response") or row.get("rejected_messages")
     used = ("messages", "rejected_response", "rejected_messages")
     if not _alone(_alternatives(rejected)):
         return _preferred(row, (), used, turns, rejected)
     prompt, chosen = last_turns([messages(turns)])
-    return ranking(
-        row, prompt, chosen, [response_of(reply) for reply in _alternatives(rejected)], used, meta=turn_fields(turns)
-    )
+    responses = [response_of(reply) for reply in _alternatives(rejected)]
+    return ranking(row, prompt, chosen, responses, used, meta=turn_fields(turns))
 
 
 def are_conversations(row: Row) -> bool:
     """Whether `chosen` and `rejected` are conversations; `rejected` may have several. Nulls are ignored."""
     conversations = [turns for name in _PAIR if row[name] is not None for turns in _alternatives(row[name])]
-    are_turns = lambda turns: isinstance(turns, list) and all(isinstance(turn, Mapping | None) for turn in turns)
-    return bool(conversations) and all(map(are_turns, conversations))
+    return bool(conversations) and all(map(_is_turn_list, conversations))
+
+
+def _is_turn_list(value: Any) -> bool:
+    return isinstance(value, list) and all(isinstance(turn, Mapping | None) for turn in value)
 
 
 def alpaca_preference(row: Row) -> Example:
-    """Alpaca with `chosen` and `rejected` instead of `output`."""
+    """Parse Alpaca with `chosen` and `rejected` instead of `output`."""
     prompt, used = prompt_in(row, "instruction")
     return _preferred(row, prompt, (*used, *_PAIR), *need(row, *_PAIR))
 
 
 def _preferred(row: Row, prompt: Prompt, used: Sequence[str], chosen: Any, rejected: Any) -> Example:
-    """A record from one or several chosen and rejected responses, or from whole conversations that end with them."""
-    better, worse = _alternatives(chosen), _alternatives(rejected)
+    """Build a record from one or several chosen and rejected responses, or from conversations that end with them."""
+    better = _alternatives(chosen)
+    worse = _alternatives(rejected)
     if not better or not worse or [] in (*better, *worse):
         raise RowError("empty_response", "a list of responses or turns is empty")
     if _alone([*better, *worse]):
         if not prompt:
             raise RowError("empty_prompt")
-        chosen, rejected = ([response_of(reply, row.get("prompt")) for reply in replies] for replies in (better, worse))
+        chosen = [response_of(reply, row.get("prompt")) for reply in better]
+        rejected = [response_of(reply, row.get("prompt")) for reply in worse]
         return ranking(row, prompt, chosen, rejected, used)
     opening, responses = last_turns([messages(reply) for reply in (*better, *worse)])
     turns = as_turns(prompt)
-    repeated = (
-        *opening,
-        Message("assistant", responses[0].text, responses[0].extra),
-    )  # ultrafeedback_binarized gives the prompt twice
-    if all(turn in repeated for turn in turns):
-        whole = opening
+    first_conversation = (*opening, Message("assistant", responses[0].text, responses[0].extra))
+    if all(turn in first_conversation for turn in turns):  # ultrafeedback_binarized gives the prompt twice
+        prompt = opening
+    elif all(turn in turns for turn in opening):
+        prompt = turns
     else:
-        whole = turns if all(turn in turns for turn in opening) else turns + opening
-    return ranking(row, whole, responses[: len(better)], responses[len(better) :], used, meta=turn_fields(better[0]))
+        prompt = turns + opening
+    return ranking(row, prompt, responses[: len(better)], responses[len(better) :], used, meta=turn_fields(better[0]))
 
 
 def _alternatives(value: Any) -> list[Any]:
-    """The responses of a field: several if it is a list of texts or of conversations, else one."""
-    return value if isinstance(value, list) and all(isinstance(item, str | list) for item in value) else [value]
+    """Return the responses of a field: several if it is a list of texts or of conversations, else one."""
+    if isinstance(value, list) and all(isinstance(item, str | list) for item in value):
+        return value
+    return [value]
 
 
 def _alone(responses: list[Any]) -> bool:

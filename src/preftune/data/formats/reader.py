@@ -1,4 +1,4 @@
-"""Read any source in any format as one `Dataset`. Every row becomes a record or is dropped for a named reason."""
+"""Dataset loading: read any source in any format. Every row becomes a record or is dropped for a named reason."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from preftune.data.formats.identity import about_rankings, prompt_key, ranked_to
 from preftune.data.formats.legacy import LEGACY_REVISION, REVISION
 from preftune.data.formats.recognise import OnlyPrompts, Reading, described_columns, named, reading
 from preftune.data.formats.table import Format
-from preftune.data.formats.turns import LATER, images_in
+from preftune.data.formats.turns import LATER, as_turns, images_in
 from preftune.data.formats.unread_labels import add_late_labels, find_unread_labels, report_unread_labels
 from preftune.data.images import IMAGES
 from preftune.data.reasons import REASONS, RowError, advice, meaning
@@ -34,14 +34,14 @@ from preftune.data.tables.values import is_missing
 from preftune.errors import UserError
 from preftune.language import listed, t
 
-# --- what became of the columns ----------------------------------------------------------------------------------------------------------
+# --- which columns are used ---
 
 _ROWS = 20
 _Record = Callable[[Any], list[Example | Dropped]]
 
 
 def about_turns(examples: Sequence[Example]) -> list[str]:
-    """Lines about turns that are read but not learned."""
+    """Return notices about turns that are read but not trained on."""
     later = sum(any(LATER in response.meta for response in example.responses) for example in examples)
     marked = sum(
         turn.extra.get("weight") == 0
@@ -49,16 +49,16 @@ def about_turns(examples: Sequence[Example]) -> list[str]:
         if not isinstance(example.prompt, str)
         for turn in example.prompt
     )
-    lines = (
-        [t("Turns after the last response are left out, in {n:,} of {all:,} records.", later, len(examples))]
-        if later
-        else []
-    )
-    return lines + ([t("Assistant turns that are marked as not to be learned: {n:,}.", marked)] if marked else [])
+    lines = []
+    if later:
+        lines.append(t("Turns after the last response are left out, in {n:,} of {all:,} records.", later, len(examples)))
+    if marked:
+        lines.append(t("Assistant turns that are marked as not to be learned: {n:,}.", marked))
+    return lines
 
 
 class SampledRows:
-    """Rows of a file in which every column has a value at least once, if it has any."""
+    """A sample of a file's rows that has a value for every non-empty column."""
 
     def __init__(self, rows: Iterable[Any] = ()) -> None:
         self.rows: list[Mapping[str, Any]] = []
@@ -78,57 +78,67 @@ class SampledRows:
     @property
     def columns(self) -> list[str]:
         """All columns that have a value somewhere, in the order of the file."""
-        return [name for name in dict.fromkeys(name for row in self.rows for name in row) if name in self._filled]
+        names = dict.fromkeys(chain.from_iterable(self.rows))
+        return [name for name in names if name in self._filled]
 
 
 def account(how: Reading, rows: SampledRows, *, responses: bool = True) -> Account:
-    """Try which columns matter: a column is used if a record changes without it."""
-    record = partial(how.records, responses=responses)
-    used, unused = dict[str, str](), list[str]()
+    """Find the used and unused columns by ablation: a column is used if a record changes without it."""
+    parse = partial(how.records, responses=responses)
+    used: dict[str, str] = {}
+    unused: list[str] = []
     for name in rows.columns:
         with_value = [row for row in rows.rows if not _is_empty(row.get(name))][:3]
-        if any(_differs(record, row, {key: value for key, value in row.items() if key != name}) for row in with_value):
+        if any(_differs(parse, row, _less(row, name)) for row in with_value):
             used[name] = how.field_of(name, with_value[0])
-            unused += (f"{key} of {name}" for key in _unused_keys(record, name, with_value))
-        elif name != "meta" and not any(_is_repeated(row[name], record(row)[-1]) for row in with_value):
+            unused += (f"{key} of {name}" for key in _unused_keys(parse, name, with_value))
+        elif name != "meta" and not any(_is_repeated(row[name], parse(row)[-1]) for row in with_value):
             unused.append(name)
-    unsure = unused or any(
-        field.startswith("winner.") for field in used.values()
-    )  # columns that may be of several people
-    asked = questions({field: column for column, field in used.items()}, unused, rows.rows) if unsure else ()
-    return Account(used, tuple(unused), tuple(asked))
+    may_have_annotator_columns = any(field.startswith("winner.") for field in used.values())
+    notices: Iterable[str] = ()
+    if unused or may_have_annotator_columns:
+        notices = questions({field: column for column, field in used.items()}, unused, rows.rows)
+    return Account(used, tuple(unused), tuple(notices))
 
 
-def _differs(record: _Record, row: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
-    return [*map(_content, record(row))] != [*map(_content, record(other))]
+def _differs(parse: _Record, row: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    return [*map(_content, parse(row))] != [*map(_content, parse(other))]
 
 
 def _content(outcome: Example | Dropped) -> Example | None:
-    return None if isinstance(outcome, Dropped) else replace(outcome, meta={}, where="")
+    if isinstance(outcome, Dropped):
+        return None
+    return replace(outcome, meta={}, where="")
 
 
 def _is_repeated(value: Any, example: Example | Dropped) -> bool:
-    """Whether the record has this text anyway, as a prompt that stands beside conversations. Of several responses it may name the best."""
+    """Return whether the record already has this text, such as a `prompt` column next to whole conversations.
+
+    A copy of one of several responses does not count: it may name the best one.
+    """
     if isinstance(example, Dropped) or not isinstance(value, str):
         return False
-    prompt = [example.prompt] if isinstance(example.prompt, str) else [turn.content for turn in example.prompt]
-    texts = (*prompt, *(response.text for response in example.responses if len(example.responses) == 1))
+    texts = [turn.content for turn in as_turns(example.prompt)]
+    if len(example.responses) == 1:
+        texts.append(example.responses[0].text)
     return value.strip() in map(str.strip, texts)
 
 
-def _unused_keys(record: _Record, name: str, rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """The keys of turns that change nothing, such as a time."""
-    turns = [turn for row in rows if isinstance(row[name], list) for turn in row[name] if isinstance(turn, Mapping)]
-    for key in dict.fromkeys(key for turn in turns for key, value in turn.items() if not _is_empty(value)):
-        without = (
-            {**row, name: [_less(turn, key) for turn in row[name]]} for row in rows if isinstance(row[name], list)
-        )
-        if not any(_differs(record, row, less) for row, less in zip(rows, without)):
+def _unused_keys(parse: _Record, name: str, rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the keys of the turns in column `name` that change no record, such as a timestamp."""
+    with_lists = [row for row in rows if isinstance(row[name], list)]
+    turns = [turn for row in with_lists for turn in row[name] if isinstance(turn, Mapping)]
+    keys = dict.fromkeys(key for turn in turns for key, value in turn.items() if not _is_empty(value))
+    for key in keys:
+        ablated = ({**row, name: [_less(turn, key) for turn in row[name]]} for row in with_lists)
+        if not any(_differs(parse, row, other) for row, other in zip(rows, ablated)):
             yield str(key)
 
 
-def _less(turn: Any, key: str) -> Any:
-    return {name: value for name, value in turn.items() if name != key} if isinstance(turn, Mapping) else turn
+def _less(fields: Any, key: str) -> Any:
+    if not isinstance(fields, Mapping):
+        return fields
+    return {name: value for name, value in fields.items() if name != key}
 
 
 def _is_empty(value: Any) -> bool:
@@ -136,7 +146,7 @@ def _is_empty(value: Any) -> bool:
 
 
 def twice(columns: Account) -> str | None:
-    """The name of two columns, if either may be meant. Ratings of several responses may have the same name."""
+    """Return a name that two columns share, if either may be meant. Ratings of several responses may share a name."""
     unclear = [*columns.unused, *(column for column, field in columns.used.items() if is_response(field))]
     return next((name for name, number in map(counted, unclear) if number > 1 and name in columns.used), None)
 
@@ -161,33 +171,36 @@ def read(
     facts: str | Path | None = None,
     revision: int = REVISION,
 ) -> Dataset:
-    """Read preference data, demonstrations or scored responses; or with `prompts` the prompts alone, each one once.
+    """Read preference data, demonstrations or scored responses; or with `prompts` only the unique prompts.
 
-    With `every_row`, rows with the same prompt are prompts of their own, unless they have several responses: their other columns differ.
+    With `every_row`, rows with the same prompt stay separate prompts, because their other columns differ, unless they
+    have several responses.
 
-    `source` is a file, a directory, a list of these, a Hub data set ("owner/name", "owner/name:split") or "sample:hh_pairs".
-    `format` is a key of `preftune.data.formats.FORMATS`; "auto" recognises it for each file. At most `limit` rows are read.
-    `columns` names the columns of the file: {"prompt": "question"} reads the prompt from `question`.
-    Prompts with images are left out unless `images` says that they are seen; with "named" their files need not be there.
-    `read_as` says how files were read before (`Dataset.read_as`): they are read so again.
+    `source` is a file, a directory, a list of these, a Hub dataset ("owner/name[:split]") or "sample:hh_pairs".
+    `format` is a key of `preftune.data.formats.FORMATS`; "auto" detects it per file. At most `limit` rows are read.
+    `columns` maps fields to the file's columns: {"prompt": "question"} reads the prompt from `question`.
+    Prompts with images are dropped unless `images` is set; with "named" the image files need not exist.
+    `read_as` (`Dataset.read_as`) makes files be read the same way as before.
     `revision` is that of the readers, for runs that were started before `read_as` was stored.
-    `facts` are documents: what they say about a question stands in the system turn of its record.
-    Raises UserError if a source cannot be read, for more unusable rows than `on_error` allows, and if no row is usable.
+    `facts` are documents for retrieval (RAG): the passages for each question are added to its system turn.
+    Raises UserError if a source cannot be read, if more rows are unusable than `on_error` allows, or if none is usable.
     """
     if on_error not in get_args(OnError):
         raise UserError(t("on_error is {on_error!r}", on_error), fix=t("Known: {names}", ", ".join(get_args(OnError))))
     chosen = None if format == "auto" else named(format, prompts=prompts)
     read_as = read_as or {}
-    revision = min([revision, *(known["reading"].get("revision", LEGACY_REVISION) for known in read_as.values())])
+    stored_revisions = [stored["reading"].get("revision", LEGACY_REVISION) for stored in read_as.values()]
+    revision = min([revision, *stored_revisions])
     is_legacy = revision == LEGACY_REVISION
-    files, parts = sources(source, merge_splits=is_legacy), list[tuple[str, Dataset]]()
+    files = sources(source, merge_splits=is_legacy)
+    parts: list[tuple[str, Dataset]] = []
     for file in files:
-        left = None if limit is None else max(0, limit - sum(part.rows for _, part in parts))
-        part = (
-            _read_file(file, chosen, left, columns, prompts, images, read_as.get(file.name), revision)
-            if left != 0
-            else None
-        )
+        remaining = None
+        if limit is not None:
+            remaining = limit - sum(part.rows for _, part in parts)
+            if remaining <= 0:
+                break
+        part = _read_file(file, chosen, remaining, columns, prompts, images, read_as.get(file.name), revision)
         if part is not None:
             parts.append((file.name, part))
     if not parts:
@@ -201,8 +214,13 @@ def read(
     name = ", ".join(part.name if isinstance(part, DataSource) else str(part) for part in given)
     dataset = replace(joined([part for _, part in parts]), hashes={name: sha256(files)})
     _require_usable(dataset, on_error)
-    dataset = _prompts(dataset, every_row, is_legacy) if prompts else _related(dataset, parts, is_legacy)
-    return with_facts(dataset, facts) if facts else dataset
+    if prompts:
+        dataset = _prompts(dataset, every_row, is_legacy)
+    else:
+        dataset = _related(dataset, parts, is_legacy)
+    if facts:
+        dataset = with_facts(dataset, facts)
+    return dataset
 
 
 read_prompts = partial(read, prompts=True)
@@ -219,17 +237,19 @@ def _read_file(
     before: ReadAs | None,
     revision: int,
 ) -> Dataset | None:
-    """The records of one file, with an account of its columns; None if it is empty. `before` is how it was read earlier."""
+    """Read one file, with an account of its columns; return None if it is empty. `before` is how it was read earlier."""
     join = chosen is None if before is None else before["reading"]["joined"]
-    rows, about_rows = joined_turns(file.rows(), columns or {}) if join else (file.rows(), [])
-    rows = islice(rows, limit)
+    rows, join_notices = _open_rows(file, columns, join, limit)
     first = list(islice(rows, _ROWS_TO_RECOGNISE))
     if not first:
         return None
     try:
         how = Reading.from_json(before["reading"]) if before else _reading(first, file.name, chosen, columns, prompts)
     except UserError as error:
-        if chosen or columns or not (columns := described_columns(file.name)):
+        can_retry = not chosen and not columns
+        if can_retry:
+            columns = described_columns(file.name)
+        if not can_retry or not columns:
             error.fix = listed([error.fix, *file.notices()], " ")  # what is not read may be what is missing
             raise
         how = _reading(first, file.name, None, columns, prompts)
@@ -238,43 +258,71 @@ def _read_file(
     if before is None and not how.is_legacy and all(len(example.responses) == 1 for example in parsed.examples):
 
         def reread() -> Iterator[SourceRow]:
-            return islice(joined_turns(file.rows(), columns or {})[0] if join else file.rows(), limit)
+            return _open_rows(file, columns, join, limit)[0]
 
         early_columns = SampledRows(row for _, row in first).columns
         late_columns = [name for name in parsed.sample.columns if name not in early_columns]
-        if (completed := add_late_labels(how, late_columns, reread)) is not None:
-            how, parsed = completed, _parse_rows(reread(), completed, file.name, prompts, images)
-    examples, dropped, sample = parsed.examples, parsed.dropped, parsed.sample
-    joins = lambda column: any(
-        repr(column) in line for line in about_rows
-    )  # what joined the rows changes no record any more
-    columns_used = account(how, sample, responses=not prompts).reading(joins)
+        completed = add_late_labels(how, late_columns, reread)
+        if completed is not None:
+            how = completed
+            parsed = _parse_rows(reread(), how, file.name, prompts, images)
+    columns_used = _account_for_columns(how, parsed, join_notices, file.name, prompts)
+    about_texts = ""
+    if not chosen and not how.format.prompts and columns_used.unused:
+        about_texts = "Each text is learned as it is, without a prompt."
+    reading_notices = filter(None, (how.judgements.about, how.about, about_texts))
+    notices = Account(questions=(*file.notices(), *join_notices, *reading_notices))
+    stored: ReadAs = {
+        "reading": how.as_json() | {"joined": bool(join_notices)},
+        "records": records_hash(parsed.examples),
+    }
+    return Dataset(
+        tuple(parsed.examples),
+        how.format.name,
+        tuple(parsed.dropped),
+        read_as={file.name: stored},
+        account=columns_used + notices,
+    )
+
+
+def _open_rows(
+    file: DataSource, columns: Columns | None, join: bool, limit: int | None
+) -> tuple[Iterator[SourceRow], list[str]]:
+    """Return at most `limit` rows of a file and notices. With `join`, rows that form one record are joined first."""
+    rows = file.rows()
+    notices: list[str] = []
+    if join:
+        rows, notices = joined_turns(rows, columns or {})
+    return islice(rows, limit), notices
+
+
+def _account_for_columns(
+    how: Reading, parsed: _ParsedRows, join_notices: Sequence[str], where: str, prompts: bool
+) -> Account:
+    """Return the used and unused columns of a parsed file, with notices. Raises UserError for duplicate names."""
+
+    def joins_rows(column: str) -> bool:  # such a column is used, although it no longer changes any record
+        return any(repr(column) in line for line in join_notices)
+
+    columns_used = account(how, parsed.sample, responses=not prompts).reading(joins_rows)
     if name := twice(columns_used):
         raise UserError(
-            t("two columns are called {name!r}", name), where=file.name, fix="Give each column a name of its own"
+            t("two columns are called {name!r}", name), where=where, fix="Give each column a name of its own"
         )
     if not prompts:
-        columns_used = report_unread_labels(columns_used, how, sample.rows, parsed.unread_labels)
+        columns_used = report_unread_labels(columns_used, how, parsed.sample.rows, parsed.unread_labels)
     if parsed.split_rows:
-        text = "Conversations with rated answers: {n:,}. Each of their answers is a record of its own, and is counted as a row."
+        text = (
+            "Conversations with rated answers: {n:,}. "
+            "Each of their answers is a record of its own, and is counted as a row."
+        )
         columns_used += Account(questions=(t(text, parsed.split_rows),))
-    about_texts = (
-        ""
-        if chosen or how.format.prompts or not columns_used.unused
-        else "Each text is learned as it is, without a prompt."
-    )
-    notices = Account(
-        questions=(*file.notices(), *about_rows, *filter(None, (how.judgements.about, how.about, about_texts)))
-    )
-    known: ReadAs = {"reading": how.as_json() | {"joined": bool(about_rows)}, "records": records_hash(examples)}
-    return Dataset(
-        tuple(examples), how.format.name, tuple(dropped), read_as={file.name: known}, account=columns_used + notices
-    )
+    return columns_used
 
 
 @dataclass
 class _ParsedRows:
-    """The records of a file, the number of rows that gave several, and the number of rows with each label that was not read."""
+    """The records of a file, the number of rows that gave several records, and row counts per unread label."""
 
     examples: list[Example] = field(default_factory=list)
     dropped: list[Dropped] = field(default_factory=list)
@@ -296,7 +344,8 @@ def _parse_rows(
                 parsed.examples.append(outcome)
             else:
                 parsed.dropped.append(outcome)
-        parsed.split_rows += len(outcomes) > 1
+        if len(outcomes) > 1:
+            parsed.split_rows += 1
         if not prompts and isinstance(outcomes[-1], Example):
             parsed.unread_labels.update(find_unread_labels(how, row))
         parsed.sample.add(row)
@@ -304,14 +353,18 @@ def _parse_rows(
 
 
 def located(example: Example, folder: Path) -> Example | Dropped:
-    """The record with its image files as they are found: beside the table, or else from the working directory."""
+    """Resolve the record's image paths against the table's `folder`, or else the working directory."""
     assert not isinstance(example.prompt, str)
-    place = lambda turn: {**turn.extra, IMAGES: [_found(image, folder) for image in turn.extra[IMAGES]]}
-    try:
-        turns = tuple(replace(turn, extra=place(turn)) if turn.extra.get(IMAGES) else turn for turn in example.prompt)
-    except RowError as error:
-        return Dropped(example.where, error.reason, error.detail)
-    return replace(example, prompt=turns)
+    turns = []
+    for turn in example.prompt:
+        if turn.extra.get(IMAGES):
+            try:
+                paths = [_found(image, folder) for image in turn.extra[IMAGES]]
+            except RowError as error:
+                return Dropped(example.where, error.reason, error.detail)
+            turn = replace(turn, extra={**turn.extra, IMAGES: paths})
+        turns.append(turn)
+    return replace(example, prompt=tuple(turns))
 
 
 def _found(image: str, folder: Path) -> str:
@@ -327,21 +380,22 @@ def _found(image: str, folder: Path) -> str:
 def _reading(
     first: Sequence[SourceRow], name: str, chosen: Format | None, columns: Columns | None, prompts: bool
 ) -> Reading:
-    """How to read a file that begins with these rows."""
+    """Decide how to read a file that begins with these rows."""
     if isinstance(first[0].row, Example):
         return Reading(named("preftune"))
-    sound = [row.row for row in first if not isinstance(row.row, RowError)]
-    if not sound and chosen is None:
+    readable_rows = [row.row for row in first if not isinstance(row.row, RowError)]
+    if not readable_rows and chosen is None:
         error = first[0].row
         raise UserError(
             t("none of the first rows can be read: {error}", error), where=first[0].where, fix=advice(error.reason)
         )
-    return reading(sound, name, chosen=chosen, columns=columns, prompts=prompts)
+    return reading(readable_rows, name, chosen=chosen, columns=columns, prompts=prompts)
 
 
 def _related(dataset: Dataset, files: Sequence[tuple[str, Dataset]], is_legacy: bool) -> Dataset:
-    """The records with what their neighbours say of them: the model that wrote a file, and one ranking from rows with a rank each."""
-    examples, notices = list(dataset.examples), list[str]()
+    """Add what follows from several rows: the model that wrote each file, and rankings from rows with one rank each."""
+    examples = list(dataset.examples)
+    notices: list[str] = []
     if len(files) > 1:
         examples = by_file([(name, part.examples) for name, part in files])
     rankings = ranked_together(examples) if is_legacy else group_ranked_rows(examples)
@@ -353,30 +407,30 @@ def _related(dataset: Dataset, files: Sequence[tuple[str, Dataset]], is_legacy: 
 
 
 def with_facts(dataset: Dataset, facts: str | Path) -> Dataset:
-    """The records with what a team's documents say about each question."""
+    """Add the passages retrieved from the documents `facts` to each record's prompt (RAG)."""
     from preftune.data.facts import open_facts
 
-    known = open_facts(facts)
-    told = tuple(map(known.told, dataset.examples))
-    account = dataset.account + Account(questions=tuple(known.notices))
-    return replace(dataset, examples=told, hashes={**dataset.hashes, str(facts): known.sha256}, account=account)
+    documents = open_facts(facts)
+    examples = tuple(map(documents.told, dataset.examples))
+    account = dataset.account + Account(questions=tuple(documents.notices))
+    hashes = {**dataset.hashes, str(facts): documents.sha256}
+    return replace(dataset, examples=examples, hashes=hashes, account=account)
 
 
 IN_WORDS = ("comment", "correction")
-"""Columns with what people said of a row in words."""
+"""Columns with natural-language feedback."""
 
 
 def _prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
-    """Each prompt once, or with `every_row` each row without several responses, or with a comment of its own. None has responses.
+    """Return the unique prompts, without responses. `every_row` keeps repeats with a comment or at most one response.
 
-    The only response of a row becomes its `reference_answer`, if it has none and the response is not labelled false. Of scored rows with
-    the same prompt, the response with the highest score does.
+    A row's only response becomes its `reference_answer`, if it has none and the response is not labelled false. Among
+    scored rows with the same prompt, the response with the highest score is used.
     """
     best = {} if is_legacy else find_best_responses(dataset.examples)
     unique: dict[str, Example] = {}
-    names = dict.fromkeys(
-        name for example in dataset.examples for name in example.meta
-    )  # a reward function gets every column
+    # A reward function gets every column.
+    names = dict.fromkeys(name for example in dataset.examples for name in example.meta)
     for number, example in enumerate(dataset.examples):
         answer = example.reference_answer
         if answer is None and len(example.responses) == 1 and example.responses[0].label is not False:
@@ -396,12 +450,13 @@ def _prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
 
 
 def _require_usable(dataset: Dataset, on_error: OnError) -> None:
-    """Raise UserError for more unusable rows than `on_error` allows: with the first ones, the number by reason, and how to fix them."""
+    """Raise UserError if more rows are unusable than `on_error` allows, with examples, counts by reason and fixes."""
     if unclear := tuple(row for row in dataset.dropped if REASONS[row.reason].stops):
         dataset = replace(dataset, dropped=unclear)
     elif may_drop(len(dataset.dropped), dataset.rows, on_error):
         return
-    counts, first = dataset.dropped_by_reason(), dataset.dropped[0]
+    counts = dataset.dropped_by_reason()
+    first = dataset.dropped[0]
     what = meaning(first.reason) + (f" ({first.detail})" if first.detail else "")
     reasons = listed(
         (t("{n:,} {reason}: {places}", n, reason, _places(dataset.places(reason))) for reason, n in counts.items()),
@@ -423,7 +478,10 @@ def _require_usable(dataset: Dataset, on_error: OnError) -> None:
 
 
 def _places(places: Sequence[str]) -> str:
-    """The first places; rows of the file that is named already have their lines alone."""
+    """Join the first locations, without repeating the file of the first one."""
     file = places[0].rpartition(":")[0] + ":"
-    named = [places[0], *(place.removeprefix(file) for place in places[1:_ROWS_TO_NAME])]
-    return ", ".join(named) + (t(" and {n:,} more", len(places) - _ROWS_TO_NAME) if len(places) > _ROWS_TO_NAME else "")
+    shown = [places[0], *(place.removeprefix(file) for place in places[1:_ROWS_TO_NAME])]
+    text = ", ".join(shown)
+    if len(places) > _ROWS_TO_NAME:
+        return text + t(" and {n:,} more", len(places) - _ROWS_TO_NAME)
+    return text

@@ -1,4 +1,4 @@
-"""Numbers in Excel files as people see them: `10%` and `$18.50`, where the file has 0.1 and 18.5."""
+"""Excel number formats: render numbers as displayed, such as `10%` and `$18.50` for 0.1 and 18.5."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 _DIGITS = re.compile(r"[#0?][#0?,]*(?:\.([#0?]+))?")
 _SPACING = re.compile(r"[_*].")
 _CONDITION = re.compile(r"\[(?:\$([^\]-]*))?[^\]]*\]")
-"""`[$€-407]` stands for a currency. What other brackets hold, such as `[Red]`, is no text."""
+"""`[$€-407]` is a currency symbol. Other brackets, such as `[Red]`, display nothing."""
 _QUOTED = re.compile(r'"([^"]*)"|\\(.)')
 _NO_NUMBER = re.compile(r"[/EGyhs@]")
 """Fractions, powers of ten, `General` and dates."""
 
 
 def shown_numbers(path: Path, sheet: str) -> dict[tuple[int, int], str]:
-    """The numbers with a format, by their line from 1 and column from 0. Empty for other files than those of Excel since 2007."""
+    """Return the displayed text of formatted numbers by (1-based line, 0-based column). Empty unless .xlsx or .xlsm."""
     import openpyxl  # type: ignore[import-untyped]
 
     if not zipfile.is_zipfile(path) or path.suffix.lower() not in (".xlsx", ".xlsm"):
@@ -33,20 +33,29 @@ def shown_numbers(path: Path, sheet: str) -> dict[tuple[int, int], str]:
 
 
 def as_shown(value: float, code: str) -> str | None:
-    """A number in a format of Excel; None for formats that are not known here."""
-    positive, *others = code.split(";")
-    part, sign = (others[0], "") if value < 0 and others else (positive, "-" if value < 0 else "")
-    part = _CONDITION.sub(lambda found: found[1] or "", _SPACING.sub("", part))
+    """Format a number with an Excel format code; return None for unsupported codes."""
+    part, *others = code.split(";")
+    sign = ""
+    if value < 0 and others:
+        part = others[0]
+    elif value < 0:
+        sign = "-"
+    part = _CONDITION.sub(lambda match: match[1] or "", _SPACING.sub("", part))
     literal = _QUOTED.sub("", part)
     digits = _DIGITS.search(part)
     if digits is None or _NO_NUMBER.search(literal):
         return None
     decimals = digits[1] or ""
-    number = f"{abs(value) * 100 ** literal.count('%'):{',' if ',' in digits[0] else ''}.{len(decimals)}f}"
+    scaled = abs(value) * 100 ** literal.count("%")
+    separator = "," if "," in digits[0] else ""
+    number = f"{scaled:{separator}.{len(decimals)}f}"
     if decimals.endswith("#"):
-        number = number[: len(number) - decimals.count("#")] + number[len(number) - decimals.count("#") :].rstrip("0")
-    before, after = (
-        _QUOTED.sub(lambda found: found[1] or found[2] or "", text)
-        for text in (part[: digits.start()], part[digits.end() :])
-    )
+        optional_start = len(number) - decimals.count("#")
+        number = number[:optional_start] + number[optional_start:].rstrip("0")
+    before = _unquote(part[: digits.start()])
+    after = _unquote(part[digits.end() :])
     return f"{sign}{before}{number.rstrip('.')}{after}".strip()
+
+
+def _unquote(code: str) -> str:
+    return _QUOTED.sub(lambda match: match[1] or match[2] or "", code)

@@ -24,7 +24,7 @@ from preftune.data.tables.values import is_missing, is_truth
 
 
 def trl_completion(row: Row, labels: Sequence[str] = ()) -> Example:
-    """TRL prompt-completion, for KTO with a column of `labels`. A completion of several turns ends with the response."""
+    """Parse TRL's prompt-completion format, for KTO with `labels`. A multi-turn completion ends with the response."""
     prompt, completion = need(row, "prompt", "completion")
     used = ("prompt", "completion")
     if isinstance(completion, list) and len(completion) > 1:
@@ -35,13 +35,14 @@ def trl_completion(row: Row, labels: Sequence[str] = ()) -> Example:
 
 
 def _number_as_text(value: Any) -> Any:
-    """An answer such as 42, which JSON and Parquet store as a number, as text. Other values are unchanged."""
-    is_number = isinstance(value, int | float) and not isinstance(value, bool)
-    return str(value) if is_number and not is_missing(value) else value
+    """Return a numeric answer such as 42 as text. Other values are unchanged."""
+    if isinstance(value, int | float) and not isinstance(value, bool) and not is_missing(value):
+        return str(value)
+    return value
 
 
 def chat(row: Row) -> Example:
-    """`messages`, ShareGPT's `conversations` or Gemini's `contents`: the last assistant turn is the response."""
+    """Parse `messages`, ShareGPT's `conversations` or Gemini's `contents`. The last assistant turn is the response."""
     field = _chat_field(row)
     for name in ("train_on_input", "train_on_inputs", "train_on_prompt"):
         if is_truth(row.get(name)) and label(row[name]):
@@ -51,7 +52,7 @@ def chat(row: Row) -> Example:
 
 
 def _in_turn(turns: Any) -> Any:
-    """Texts of the user and the assistant in turn, as UltraChat has them, as messages; other turns unchanged."""
+    """Convert alternating user and assistant texts, as in UltraChat, to messages. Other values are unchanged."""
     if not isinstance(turns, list) or len(turns) < 2 or not all(isinstance(text, str) for text in turns):
         return turns
     return [{"role": "assistant" if number % 2 else "user", "content": text} for number, text in enumerate(turns)]
@@ -64,29 +65,25 @@ def _chat_field(row: Row) -> str:
 
 
 def gemini(row: Row) -> Example:
-    """Gemini: `contents`, whose turns have `parts`, and `systemInstruction`."""
-    return chat(
-        {
-            "system" if name in ("systemInstruction", "system_instruction") else name: value
-            for name, value in row.items()
-        }
-    )
+    """Parse Gemini's `contents`, whose turns have `parts`, and `systemInstruction`."""
+    renames = dict.fromkeys(("systemInstruction", "system_instruction"), "system")
+    return chat({renames.get(name, name): value for name, value in row.items()})
 
 
 def _conversation(
     row: Row, turns: tuple[Message, ...], used: Sequence[str], meta: Mapping[str, Any] | None = None
 ) -> Example:
-    """A record of a whole conversation."""
+    """Build a record from a whole conversation."""
     return single(row, *conversation(turns), used, ("label", "kto_tag"), meta=meta or {})
 
 
 def is_answered(row: Row) -> bool:
-    """Whether the response is beside `messages` that end with the user."""
+    """Return whether `messages` end with the user and the response is in another column."""
     return ends_with_user(row) and any(isinstance(row.get(name), str) for name in _BESIDE)
 
 
 def answered(row: Row) -> Example:
-    """distilabel and others: `messages` end with the user, and the response is in a column of its own."""
+    """Parse `messages` that end with the user, and a response in a separate column (distilabel and others)."""
     (turns,) = need(row, "messages")
     name = next((name for name in _BESIDE if isinstance(row.get(name), str)), _BESIDE[0])
     return single(row, messages(turns), response_of(*need(row, name)), ("messages", name), ("label",))
@@ -96,7 +93,7 @@ _BESIDE = ("generation", "response", "completion", "output", "answer")
 
 
 def whole_text(row: Row) -> Example:
-    """Alpaca, Guanaco and others: a whole conversation in `text`. The last assistant turn is the response."""
+    """Parse a whole conversation in `text` (Alpaca, Guanaco and others). The last assistant turn is the response."""
     turns = conversation_in(text_of(row["text"], field="text"))
     if not turns:
         raise RowError("no_response", "no assistant turn after a user turn")
@@ -104,19 +101,19 @@ def whole_text(row: Row) -> Example:
 
 
 def plain_text(row: Row) -> Example:
-    """`text` that is learned as it is: the response to an empty prompt."""
+    """Parse `text` for continued pretraining, as the response to an empty prompt."""
     return example(row, "", [Response(text_of(row["text"], field="text"))], ("text",))
 
 
 def alpaca(row: Row) -> Example:
-    """Alpaca: `instruction`, `input` and `output`, and LLaMA-Factory's `kto_tag`."""
+    """Parse Alpaca's `instruction`, `input` and `output`, and LLaMA-Factory's `kto_tag`."""
     (output,) = need(row, "output")
     response = response_of(_number_as_text(output), field="output")
     return single(row, alpaca_prompt(row), response, (*ALPACA_PROMPT, "output"), ("label", "kto_tag"))
 
 
 def src_tgt(row: Row) -> Example:
-    """PaddleNLP: `src` and `tgt` are strings, or equally long lists of turns. `label` may say which of `tgt` are learned."""
+    """Parse PaddleNLP's `src` and `tgt`: strings, or equally long lists of turns. `label` may be a loss mask for `tgt`."""
     turns = exchanges(*need(row, "src", "tgt"), asks=False)
     if not isinstance(row.get("label"), list):
         return _conversation(row, turns, ("src", "tgt"))
@@ -126,16 +123,18 @@ def src_tgt(row: Row) -> Example:
 
 
 def advertise_gen(row: Row) -> Example:
-    """AdvertiseGen: `content` (attributes) is the prompt, `summary` the response."""
+    """Parse AdvertiseGen: `content` (attributes) is the prompt, `summary` the response."""
     content, summary = (text_of(value) for value in need(row, "content", "summary"))
     return single(row, (Message("user", content),), Response(summary), ("content", "summary"))
 
 
 def question_answer(row: Row) -> Example:
-    """GSM8K: `question` and `answer`. What the answer marks as its result is the reference answer."""
+    """Parse GSM8K's `question` and `answer`. The final result marked in the answer is the reference answer."""
     question, answer = need(row, "question", "answer")
     prompt = messages(question) if isinstance(question, list) else as_turns(text_of(question))
-    answer = text_of(str(answer) if isinstance(answer, int | float) else answer)
+    if isinstance(answer, int | float):
+        answer = str(answer)
+    answer = text_of(answer)
     reference = known_answer(row) or _result(answer)
     return single(
         row, prompt, Response(answer), ("question", "answer", "reference_answer"), reference_answer=reference or None
@@ -148,13 +147,18 @@ def is_worked(row: Row) -> bool:
 
 
 def _result(answer: str) -> str | None:
-    r"""What a worked answer marks as its result, in the last \boxed{} or in a last line after `####`; None without a mark."""
-    last = answer.rpartition("####")[2].strip() if "####" in answer else ""
-    return boxed(answer) or (last if "\n" not in last else "") or None
+    r"""Return the result of a worked answer: its last \boxed{}, or a last line after `####`; None if it has neither."""
+    if result := boxed(answer):
+        return result
+    _, marker, last = answer.rpartition("####")
+    last = last.strip()
+    if marker and last and "\n" not in last:
+        return last
+    return None
 
 
 def boxed(text: str) -> str | None:
-    r"""The content of the last \boxed{}, with balanced braces; "" if it is not closed, None if there is none."""
+    r"""Return the content of the last \boxed{}, with balanced braces; "" if it is not closed, None if there is none."""
     start = text.rfind("\\boxed{")
     if start < 0:
         return None
@@ -167,7 +171,7 @@ def boxed(text: str) -> str | None:
 
 
 def only_prompt(row: Row) -> Example:
-    """`prompt`, Alpaca's `instruction` and `input`, or a `question`, with an optional `reference_answer` or `answer`."""
+    """Parse `prompt`, Alpaca's `instruction` and `input`, or `question`, with any `reference_answer` or `answer`."""
     column = next((name for name in ("prompt", "instruction") if name in row), None)
     if column is None:
         return _prompt_only(row, as_turns(text_of(*need(row, "question"), field="question")), ("question",))
@@ -175,39 +179,47 @@ def only_prompt(row: Row) -> Example:
 
 
 def chat_only(row: Row) -> Example:
-    """`messages` or `conversations` that end with a user turn. Others are whole conversations."""
+    """Parse `messages` or `conversations` as a prompt if they end with a user turn, else as a whole conversation."""
     field = _chat_field(row)
     turns = messages(row[field])
-    return _prompt_only(row, turns, (field,)) if turns and turns[-1].role != "assistant" else chat(row)
+    if turns and turns[-1].role != "assistant":
+        return _prompt_only(row, turns, (field,))
+    return chat(row)
 
 
 def ends_with_user(row: Row) -> bool:
     """Whether the last of `messages` is not an assistant turn."""
     turns = row.get("messages")
-    last = turns[-1] if isinstance(turns, list) and turns else None
+    if not isinstance(turns, list) or not turns:
+        return False
+    last = turns[-1]
     return isinstance(last, Mapping) and last.get("role", last.get("from")) not in ("assistant", "gpt")
 
 
 def _prompt_only(row: Row, prompt: str | tuple[Message, ...], used: Sequence[str]) -> Example:
-    reference, answer = known_answer(row), row.get("answer")
+    reference = known_answer(row)
+    answer = row.get("answer")
     if reference is None and isinstance(answer, str | int | float):
         reference = _result(str(answer)) or str(answer).strip() or None
     return example(row, prompt, (), (*used, "reference_answer"), reference_answer=reference)
 
 
 def known_answer(row: Row) -> str | None:
-    """The answer that a rule compares with responses. The other names are those of TRL's and verl's examples."""
-    judge = row.get("reward_model")
-    nested = judge.get("ground_truth") if isinstance(judge, Mapping) else None
-    answers = (*(row.get(name) for name in ("reference_answer", "ground_truth", "expected_answer", "solution")), nested)
-    known = next((str(answer) for answer in answers if isinstance(answer, str | int | float)), None)
-    return known and (_result(known) or known)
+    """Return the ground truth for verifiable rewards, also under the column names of TRL's and verl's examples."""
+    answers = [row.get(name) for name in ("reference_answer", "ground_truth", "expected_answer", "solution")]
+    reward_model = row.get("reward_model")
+    if isinstance(reward_model, Mapping):
+        answers.append(reward_model.get("ground_truth"))
+    for answer in answers:
+        if isinstance(answer, str | int | float):
+            return _result(str(answer)) or str(answer)
+    return None
 
 
-# --- conversations as ChatGPT exports them, with the messages of each one as a tree ------------------------------------------------------
+# --- ChatGPT exports, in which the messages of a conversation form a tree ---
 
 _NOT_SAID = ("user_editable_context", "model_editable_context", "thoughts", "reasoning_recap")
-"""What stands between the messages, by its `content_type`: the user's settings, and summaries of thoughts."""
+"""The `content_type` of nodes that are not messages: the user's settings, and reasoning summaries."""
 
 
 def is_chatgpt(row: Row) -> bool:
@@ -219,19 +231,20 @@ def is_chatgpt(row: Row) -> bool:
 
 
 def chatgpt(row: Row) -> Example:
-    """The conversation that the user saw last, up to the first picture, file or call of a tool: the export does not have these whole."""
+    """Parse the branch that the user saw last, up to the first image, file or tool call, which the export omits in part."""
     (nodes,) = need(row, "mapping")
     turns = []
     for message in _branch(nodes, row.get("current_node")):
         text = _text(message)
-        turns.append(Message("tool" if text is None else message["author"]["role"], text or ""))
         if text is None:
+            turns.append(Message("tool", ""))
             break
+        turns.append(Message(message["author"]["role"], text))
     return single(row, *conversation(tuple(turns)), ("mapping", "current_node"))
 
 
 def _branch(nodes: Mapping[str, Any], last: Any) -> Iterator[Mapping[str, Any]]:
-    """The messages from the first one to the last: each question may have been asked and answered several times."""
+    """Yield the messages from the root to `last`. The tree branches where a turn was edited or regenerated."""
     place: Any = last if last in nodes else next(reversed(list(nodes)), None)
     path: list[Any] = []
     while place in nodes and len(path) < len(nodes):
@@ -241,16 +254,18 @@ def _branch(nodes: Mapping[str, Any], last: Any) -> Iterator[Mapping[str, Any]]:
 
 
 def _is_said(message: Mapping[str, Any]) -> bool:
-    """Whether a message is one of the conversation. Empty ones and those of the system are not shown."""
-    content, about = message["content"], message.get("metadata") or {}
-    hidden = message["author"]["role"] == "system" or about.get("is_visually_hidden_from_conversation")
+    """Return whether a message is shown in the conversation. Empty ones and system messages are not."""
+    content = message["content"]
+    metadata = message.get("metadata") or {}
+    hidden = message["author"]["role"] == "system" or metadata.get("is_visually_hidden_from_conversation")
     return not hidden and content.get("content_type") not in _NOT_SAID and content.get("parts") != [""]
 
 
 def _text(message: Mapping[str, Any]) -> str | None:
     """The text of a message; None if it has something else, or if it is for a tool or from one."""
     parts = message["content"].get("parts")
-    is_plain = (
-        message["author"]["role"] != "tool" and message.get("recipient", "all") == "all" and isinstance(parts, list)
-    )
-    return "\n".join(parts) if is_plain and all(isinstance(part, str) for part in parts) else None
+    if message["author"]["role"] == "tool" or message.get("recipient", "all") != "all":
+        return None
+    if not isinstance(parts, list) or not all(isinstance(part, str) for part in parts):
+        return None
+    return "\n".join(parts)

@@ -1,4 +1,4 @@
-"""Formats whose solutions are judged step by step, or whose errors are marked as spans: PRM800K, Math-Shepherd, TRL's and others."""
+"""Process supervision formats, with step labels (PRM800K, Math-Shepherd, TRL) or error spans (Fine-grained RLHF)."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from preftune.data.formats.turns import prompt_of
 from preftune.data.reasons import RowError
 from preftune.data.records import Comparison, Example, Response, SpanLabel, StepLabel
 
-RIGHT, NEUTRAL, WRONG = 1.0, 0.0, -1.0
+RIGHT = 1.0
+NEUTRAL = 0.0
+WRONG = -1.0
 SHEPHERD = "ки"
 """What Math-Shepherd writes after each step."""
 _TYPES = {"irrelevant", "redundant", "incoherent", "wrong-grounding", "unverifiable"}
 
 
 class StepColumns(NamedTuple):
-    """Columns of the question, of the list of steps and of the verdict, and what the verdict says of each of `count` steps."""
+    """The columns of the question, the steps and the verdict, and a function from (verdict, step count) to labels."""
 
     prompt: str
     steps: str
@@ -26,39 +28,43 @@ class StepColumns(NamedTuple):
 
 
 def _until_mistake(first: int) -> Callable[[Any, int], list[float | None]]:
-    """The verdict is the number of the first wrong step, counted from `first`; none or null is a right solution."""
+    """Return a converter for verdicts that number the first wrong step from `first`. A null verdict means no mistake."""
 
     def labels(verdict: Any, count: int) -> list[float | None]:
         number = score(verdict)
         if number is None:
             return [RIGHT] * count
-        at = int(number) - first
-        if not 0 <= at < count:
+        mistake = int(number) - first
+        if not 0 <= mistake < count:
             raise RowError("bad_label", f"step {verdict} is wrong, of {count}")
-        return [RIGHT if n < at else WRONG if n == at else None for n in range(count)]
+        step_labels: list[float | None] = [None] * count  # the steps after the mistake are unknown
+        step_labels[: mistake + 1] = [RIGHT] * mistake + [WRONG]
+        return step_labels
 
     return labels
 
 
 def _listed(verdict: Any, count: int) -> list[float | None]:
-    """The verdict lists the wrong steps, counted from 1; a few rows of PRMBench name steps past the end."""
+    """Convert a list of the wrong steps, counted from 1. A few rows of PRMBench name steps past the end."""
     wrong = {int(n) for n in need_list(verdict, "error_steps")}
     return [WRONG if n in wrong else RIGHT for n in range(1, count + 1)]
 
 
 def _each(verdict: Any, count: int) -> list[float | None]:
-    """The verdict has a label for each step: true or false, a probability, or null."""
+    """Convert one label per step: true or false, a probability, or null."""
     labels = need_list(verdict, "labels")
     if len(labels) != count:
         raise RowError("bad_label", f"{len(labels)} labels for {count} steps")
-    return [
-        None if label is None else as_label(score(float(label) if isinstance(label, bool) else label))
-        for label in labels
-    ]
+    step_labels = []
+    for label in labels:
+        if isinstance(label, bool):
+            label = float(label)
+        step_labels.append(as_label(score(label)))
+    return step_labels
 
 
 def as_label(right: float | None) -> float | None:
-    """A step's label from the probability that it is right. 0 would mean neutral."""
+    """Return a step's label from the probability that it is right. 0 becomes WRONG, because label 0 means neutral."""
     return WRONG if right == 0 else right
 
 
@@ -66,9 +72,8 @@ _KNOWN = (
     StepColumns("prompt", "completions", "labels", _each),  # TRL
     StepColumns("input", "steps", "mistake_index", _until_mistake(0)),  # BIG-Bench Mistake
     StepColumns("problem", "student_incorrect_solution", "incorrect_index", _until_mistake(0)),  # StepVerify
-    StepColumns(
-        "question", "model_output_steps", "model_output_solution_first_error_step", _until_mistake(1)
-    ),  # MR-GSM8K
+    # MR-GSM8K
+    StepColumns("question", "model_output_steps", "model_output_solution_first_error_step", _until_mistake(1)),
     StepColumns("question", "modified_process", "error_steps", _listed),  # PRMBench
 )
 
@@ -76,7 +81,7 @@ LAYOUTS = tuple(known[:3] for known in _KNOWN)
 
 
 def judged(row: Row) -> Example:
-    """One solution with a label for each step."""
+    """Parse one solution with a label for each step."""
     layout = next((known for known in _KNOWN if all(name in row for name in known[:3])), None)
     if layout is None:
         raise RowError("missing_field", "steps and their labels")
@@ -90,33 +95,40 @@ def judged(row: Row) -> Example:
 
 
 def solution(steps: Sequence[StepLabel], *, finished: bool = True) -> Response:
-    """A response with one step a line. It is undesirable if a step is wrong, and desirable if all are known to be right or neutral."""
+    """Build a response with one step per line, labelled false if a step is wrong and true if all are right or neutral."""
     labels = [step.label for step in steps]
-    right = False if WRONG in labels else True if finished and None not in labels else None
-    return Response("\n".join(step.text for step in steps), label=right, steps=tuple(steps), finished=finished)
+    is_right = None
+    if WRONG in labels:
+        is_right = False
+    elif finished and None not in labels:
+        is_right = True
+    return Response("\n".join(step.text for step in steps), label=is_right, steps=tuple(steps), finished=finished)
 
 
 def math_shepherd(row: Row) -> Example:
-    """Question and steps in one text, a mark after each step; `label` has + or - in the place of the marks."""
-    text, labels = str(row["input"]), str(row["label"])
+    """Parse Math-Shepherd: `input` has the question and steps, each ending in a marker; `label` has + or - in their place."""
+    text = str(row["input"])
+    labels = str(row["label"])
     *parts, _ = text.split(SHEPHERD)
     question, first, rest = (parts or [""])[0].partition("Step 1:")
     if not first:
         raise RowError("missing_field", "Step 1:")
     steps: list[StepLabel] = []
-    at = 0
+    position = 0
     for part in parts:
-        at += len(part)
-        label = {"+": RIGHT, "-": WRONG}.get(labels[at : at + 1])
+        position += len(part)
+        sign = labels[position : position + 1]
+        label = {"+": RIGHT, "-": WRONG}.get(sign)
         if label is None:
-            raise RowError("bad_label", f"{labels[at : at + 1]!r} after step {len(steps) + 1}, not + or -")
-        steps.append(StepLabel((part if steps else first + rest).strip(), label))
-        at += 1
+            raise RowError("bad_label", f"{sign!r} after step {len(steps) + 1}, not + or -")
+        step = part if steps else first + rest
+        steps.append(StepLabel(step.strip(), label))
+        position += 1
     return example(row, prompt_of(question.strip()), [solution(steps)], ("input", "label"))
 
 
 def prm800k(row: Row) -> Example:
-    """The solution that the annotator followed, and one response for each other completion, judged in its last step only."""
+    """Parse PRM800K: the solution that the annotator followed, and one response per alternative, labelled in its last step."""
     question = row["question"]
     if not isinstance(question, dict) or "problem" not in question:
         raise RowError("missing_field", "question.problem")
@@ -133,21 +145,23 @@ def prm800k(row: Row) -> Example:
                 others.append(solution([*(StepLabel(before.text) for before in path), labelled], finished=False))
         if taken is None and step.get("human_completion"):
             written = step["human_completion"]
-            taken = StepLabel((written["text"] if isinstance(written, dict) else str(written)).strip())
+            text = written["text"] if isinstance(written, dict) else str(written)
+            taken = StepLabel(text.strip())
         if taken is None:
             break
         path.append(taken)
     finished = row["label"].get("finish_reason") == "solution"
-    responses = (
-        [solution(path, finished=finished), *others] if any(before.label is not None for before in path) else others
-    )
+    responses = others
+    if any(before.label is not None for before in path):
+        responses = [solution(path, finished=finished), *others]
     answer = question.get("ground_truth_answer")
-    answer = None if answer is None else str(answer)
+    if answer is not None:
+        answer = str(answer)
     return example(row, prompt_of(question["problem"]), responses, ("question", "label"), reference_answer=answer)
 
 
 def fine_grained(row: Row) -> Example:
-    """FineGrainedRLHF: four answers compared with each other, with the errors of the first one as spans."""
+    """Parse Fine-grained RLHF: four answers compared with each other, with the errors of the first one as spans."""
     texts = [str(row[f"prediction {n}"]) for n in range(1, 5)]
     spans = []
     for error in row["feedback"]["errors"]:

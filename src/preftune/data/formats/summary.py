@@ -1,4 +1,4 @@
-"""Statistics of a data set."""
+"""Dataset statistics: counts, duplicates, lengths and length bias."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ class Lengths:
 class Summary:
     """Counts over the usable records.
 
-    `repeated_examples` have the same prompt and responses as an earlier record. `tied` have several responses without a better one.
-    `better_longer` is the share of pairs in which the better response is longer: the accuracy of a judge that looks only at length.
+    `repeated_examples` have the same prompt and responses as an earlier record. `tied` have several responses without
+    a better one. `better_longer` is the share of pairs in which the better response is longer (length bias): the
+    accuracy of a judge that looks only at length.
     """
 
     examples: int
@@ -46,18 +47,15 @@ class Summary:
 
 
 def summarise(dataset: Dataset) -> Summary:
-    """Statistics of a data set with at least one record."""
+    """Compute the statistics of a dataset with at least one record."""
     examples = dataset.examples
     pairs = [strict_pairs(example) for example in examples]
     sizes = [[len(response.text) for response in example.responses] for example in examples]
-    longer = [
-        0.5 + 0.5 * ((size[i] > size[j]) - (size[i] < size[j]))
-        for size, each in zip(sizes, pairs, strict=True)
-        for i, j in each
-    ]
+    longer = [_longer_outcome(size[i], size[j]) for size, ordered in zip(sizes, pairs, strict=True) for i, j in ordered]
     responses = [response for example in examples for response in example.responses]
     plain = [example.prompt for example in examples if isinstance(example.prompt, str)]
     turns = [example.prompt for example in examples if not isinstance(example.prompt, str)]
+    conversation_lengths = [sum(len(turn.content) for turn in prompt) for prompt in turns]
     return Summary(
         examples=len(examples),
         prompts=len({prompt_key(example) for example in examples}),
@@ -66,20 +64,30 @@ def summarise(dataset: Dataset) -> Summary:
         turns_per_prompt=_histogram(map(len, turns)),
         plain_prompts=len(plain),
         strict_pairs=len(longer),
-        tied=sum(len(size) > 1 and not each for size, each in zip(sizes, pairs, strict=True)),
+        tied=sum(len(size) > 1 and not ordered for size, ordered in zip(sizes, pairs, strict=True)),
         better_longer=sum(longer) / len(longer) if longer else None,
         labels=dict(Counter(response.label for response in responses if response.label is not None)),
         scored=sum(response.score is not None for response in responses),
-        prompt_lengths=lengths([*map(len, plain), *(sum(len(turn.content) for turn in prompt) for prompt in turns)]),
-        response_lengths=lengths(length for size in sizes for length in size) if responses else None,
+        prompt_lengths=lengths([*map(len, plain), *conversation_lengths]),
+        response_lengths=lengths(len(response.text) for response in responses) if responses else None,
     )
 
 
+def _longer_outcome(better_length: int, worse_length: int) -> float:
+    """Return 1 if the better response is longer, 0 if it is shorter, and 0.5 for equal lengths."""
+    if better_length == worse_length:
+        return 0.5
+    return float(better_length > worse_length)
+
+
 def lengths(values: Iterable[int]) -> Lengths:
-    """Order statistics (nearest rank) and the mean."""
+    """Compute order statistics (nearest rank) and the mean."""
     ordered = sorted(values)
-    rank = lambda share: ordered[min(len(ordered) - 1, int(share * len(ordered)))]
-    return Lengths(ordered[0], rank(0.5), sum(ordered) / len(ordered), rank(0.95), ordered[-1])
+
+    def quantile(share: float) -> int:
+        return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
+
+    return Lengths(ordered[0], quantile(0.5), sum(ordered) / len(ordered), quantile(0.95), ordered[-1])
 
 
 def _histogram(values: Iterable[int]) -> dict[int, int]:

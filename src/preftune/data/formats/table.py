@@ -1,9 +1,10 @@
-"""The table of formats: each has a name, the fields that identify it, and a function from a row to a record."""
+"""The registry of dataset formats: each has a name, the fields that identify it, and a parser from row to record."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any
 
 from preftune.data.dataset import Dropped
@@ -22,7 +23,10 @@ from preftune.data.records import Example
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """A row has this format if it has all `fields` and none of `unlike`, all columns of one of the `layouts`, and `shape` accepts it."""
+    """A dataset format.
+
+    A row has it if it has all `fields`, none of `unlike`, all columns of one of the `layouts`, and `shape` accepts it.
+    """
 
     name: str
     about: str
@@ -40,38 +44,46 @@ class Format:
         """Whether the row has this format. Its values may still be unusable, such as an empty response."""
         if not isinstance(row, Mapping):
             return False
-        has_all = lambda names: all(name in row for name in names)
         return (
-            has_all(self.fields)
+            _has_columns(row, self.fields)
             and not any(name in row for name in self.unlike)
-            and any(map(has_all, self.layouts))
+            and any(_has_columns(row, names) for names in self.layouts)
             and self.shape(row)
         )
 
     def record(self, row: Any, where: str = "", *, responses: bool = True) -> Example | Dropped:
-        """The row as a record, or the reason why it cannot be one. Without `responses` the row needs a prompt only."""
+        """Return the row as a record, or the reason why it cannot be one. Without `responses` only a prompt is needed."""
         try:
             if isinstance(row, RowError):
                 raise row
-            example = row if isinstance(row, Example) else self.parse(row)
-            if not isinstance(row, Example) and (images_in(example.prompt) or any(name in row for name in COLUMNS)):
-                example = with_images(example, row)
+            if isinstance(row, Example):
+                example = row
+            else:
+                example = self.parse(row)
+                if images_in(example.prompt) or any(name in row for name in COLUMNS):
+                    example = with_images(example, row)
             example = checked(example, responses, prompt=self.prompts or not responses)
         except _ROW_ERRORS as error:
             return _dropped(error, where)
         return replace(example, id=example.id or record_id(example), where=where)
 
     def records(self, row: Any, where: str = "", *, responses: bool = True) -> list[Example | Dropped]:
-        """As `record`, for all records of the row: a conversation with rated answers has one for each answer."""
+        """Like `record`, but return all records of the row: a conversation with rated answers has one per answer."""
+        if not self.split or not isinstance(row, Mapping):
+            return [self.record(row, where, responses=responses)]
         try:
-            parts = self.split(row) if self.split and isinstance(row, Mapping) else [row]
+            parts = self.split(row)
         except _ROW_ERRORS as error:
             return [_dropped(error, where)]
         return [self.record(part, where, responses=responses) for part in parts]
 
 
 _ROW_ERRORS = (RowError, KeyError, AttributeError, IndexError, TypeError, ValueError)
-"""What a parser raises for a row that is unlike the others."""
+"""The exceptions that a parser raises for a malformed row."""
+
+
+def _has_columns(row: Row, names: Sequence[str]) -> bool:
+    return all(name in row for name in names)
 
 
 def _dropped(error: Exception, where: str) -> Dropped:
@@ -83,22 +95,19 @@ def _dropped(error: Exception, where: str) -> Dropped:
 
 
 def _list_of(kind: type, *names: str) -> Callable[[Row], bool]:
-    """Whether all of these fields that exist are lists of this type. Nulls are ignored."""
+    """Return a predicate for rows in which those of `names` that exist are lists of `kind`. Nulls are ignored."""
 
     def shape(row: Row) -> bool:
         values = [row[name] for name in names if row.get(name) is not None]
-        items = [item for value in values if isinstance(value, list) for item in value if item is not None]
-        return (
-            bool(values)
-            and all(isinstance(value, list) for value in values)
-            and all(isinstance(item, kind) for item in items)
-        )
+        if not values or not all(isinstance(value, list) for value in values):
+            return False
+        return all(item is None or isinstance(item, kind) for item in chain.from_iterable(values))
 
     return shape
 
 
 def _is_own(row: Row) -> bool:
-    """Whether `responses` are ours: other tools write the model beside the text."""
+    """Return whether `responses` are in Preftune's format. Other tools write the model next to the text."""
     items = [item for item in row["responses"] or () if item]
     return _list_of(dict, "responses")(row) and (
         not items or any("model" not in item and "text" in item for item in items)
@@ -124,7 +133,7 @@ _ANNOTATED = (
     "class",
     "is_spam",
 )
-"""What people say of a text, or make of it: then the text is not what is learned."""
+"""Annotations or targets of a text. With one of these, the text itself is not what is trained on."""
 _RESPONSES = ("response", "responses", "completion", "completions", "output", *_PAIR)
 
 _FORMATS = (
@@ -338,7 +347,7 @@ _OPTIONAL = (
     "annotator",
 )
 FIELDS = tuple(dict.fromkeys([name for form in FORMATS.values() for name in form.fields] + [*_OPTIONAL]))
-"""What `data.columns` can name."""
+"""The fields that `data.columns` can name."""
 
 _PROMPT_FORMATS = (
     Format(

@@ -1,6 +1,7 @@
-"""What a turn says, in the dialects of other tools: text, reasoning, calls of tools and their results; and descriptions of tools.
+"""Turn content in the dialects of other tools: text, reasoning, tool calls (function calling), results and schemas.
 
-Read from rows of OpenAI, Anthropic, Gemini, TRL, ShareGPT, ms-swift, LLaMA-Factory and torchtune, as chat templates read it.
+Rows of OpenAI, Anthropic, Gemini, TRL, ShareGPT, ms-swift, LLaMA-Factory and torchtune are converted to the form that
+chat templates expect.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ _IN_PARTS = ("text", "value", "content", "thinking", "reasoning")
 
 @dataclass(slots=True)
 class Said:
-    """The text of a turn, its reasoning, its calls of tools, results of tools as (text, extra), and its images; None stands in a column."""
+    """The text of a turn, its reasoning, tool calls, tool results as (text, extra), and images.
+
+    An image is None if it is in a separate column.
+    """
 
     text: str = ""
     reasoning: str = ""
@@ -32,7 +36,7 @@ class Said:
 
 
 def said(turn: Mapping[str, Any], role: str) -> Said:
-    """What the turn says. Raises RowError for parts that are neither text nor images."""
+    """Parse the content of a turn. Raises RowError for parts that are neither text nor images."""
     content = next((turn[name] for name in TEXTS if turn.get(name) is not None), None)
     if isinstance(content, str):
         return Said(content)
@@ -42,10 +46,10 @@ def said(turn: Mapping[str, Any], role: str) -> Said:
         return Said(json.dumps(content, ensure_ascii=False))
     if not isinstance(content, list | Mapping):
         raise RowError("wrong_type", f"the content of a turn is a {type(content).__name__}, not text")
-    whole = Said()
+    parsed = Said()
     for part in _listed(content):
-        _add(whole, part)
-    return whole
+        _add(parsed, part)
+    return parsed
 
 
 def text_in(value: Any) -> str:
@@ -54,7 +58,7 @@ def text_in(value: Any) -> str:
 
 
 def _listed(content: Any) -> list[Any]:
-    """The parts of a content: a list of them, one of them, or `{"parts": [...]}`."""
+    """Return the parts of a content that is a list of parts, a single part, or `{"parts": [...]}`."""
     if isinstance(content, Mapping):
         content = content.get("parts", content)
     return content if isinstance(content, list) else [content]
@@ -67,37 +71,39 @@ def _is_text(content: Any) -> bool:
     )
 
 
-def _add(whole: Said, part: Any) -> None:
+def _add(content: Said, part: Any) -> None:
+    """Add one part of a turn to `content`."""
     if isinstance(part, str):
-        whole.text += part
+        content.text += part
         return
     if not isinstance(part, Mapping):
         raise RowError("not_text", f"a part of a turn is a {type(part).__name__}")
     if is_image(part):
-        whole.text += MARK
-        whole.images.append(image_in(part))
+        content.text += MARK
+        content.images.append(image_in(part))
         return
     kind = part.get("type") or next((name for name in _GEMINI if part.get(name)), "text")
     text = next((part[name] for name in _IN_PARTS if isinstance(part.get(name), str)), None)
-    if kind in ("tool_use", "tool_call"):  # of Anthropic, and of LLaMA-Factory as JSON text
-        whole.calls.append(
-            json.loads(text)
-            if text
-            else {"id": part.get("id"), "name": part.get("name"), "arguments": part.get("input")}
-        )
+    if kind in ("tool_use", "tool_call"):
+        if text:  # LLaMA-Factory writes JSON text
+            content.calls.append(json.loads(text))
+        else:  # Anthropic
+            content.calls.append({"id": part.get("id"), "name": part.get("name"), "arguments": part.get("input")})
     elif kind == "tool_result":
         result = said({"content": part.get("content") or ""}, "tool").text
-        whole.results.append((result, {"tool_call_id": part["tool_use_id"]} if part.get("tool_use_id") else {}))
+        extra = {"tool_call_id": part["tool_use_id"]} if part.get("tool_use_id") else {}
+        content.results.append((result, extra))
     elif kind in _GEMINI:
-        called = part[kind]
+        function = part[kind]
         if "esponse" in kind:
-            whole.results.append((json.dumps(called.get("response"), ensure_ascii=False), {"name": called.get("name")}))
+            result = json.dumps(function.get("response"), ensure_ascii=False)
+            content.results.append((result, {"name": function.get("name")}))
         else:
-            whole.calls.append({"name": called.get("name"), "arguments": called.get("args") or {}})
+            content.calls.append({"name": function.get("name"), "arguments": function.get("args") or {}})
     elif text is not None and (kind in ("thinking", "reasoning") or part.get("thought")):
-        whole.reasoning += text
+        content.reasoning += text
     elif text is not None and kind in ("text", "input_text", "output_text"):
-        whole.text += text
+        content.text += text
     else:
         raise RowError("not_text", f"a turn has a part of the type {kind}")
 
@@ -113,21 +119,19 @@ TURN_FIELDS = (*_FOR_TEMPLATES, "function_call")
 
 
 def turn_extra(turn: Mapping[str, Any], role: str, said: Said) -> dict[str, Any]:
-    """What a turn has beside its text for a chat template: tool calls, reasoning, and which call a result answers.
+    """Return the fields of a turn that a chat template needs besides its text: tool calls, reasoning and call ids.
 
     A call is `{"type": "function", "function": {"name": ..., "arguments": {...}}}`, whatever form it has in the row.
     """
-    extra = {
-        name: turn[name]
-        for name in (_OF_RESULTS if role == "tool" else _FOR_TEMPLATES)
-        if turn.get(name) not in (None, "", [])
-    }
+    names = _OF_RESULTS if role == "tool" else _FOR_TEMPLATES
+    extra = {name: turn[name] for name in names if turn.get(name) not in (None, "", [])}
     if said.reasoning:
         extra["reasoning_content"] = said.reasoning
     if said.images:
         extra[IMAGES] = said.images
     calls = extra.get("tool_calls") or turn.get("function_call") or said.calls
-    calls = [calls] if isinstance(calls, Mapping) else calls
+    if isinstance(calls, Mapping):
+        calls = [calls]
     if _all_named(calls):
         extra["tool_calls"] = [_call(call) for call in calls]
     elif "tool_calls" in extra or said.calls:
@@ -138,28 +142,29 @@ def turn_extra(turn: Mapping[str, Any], role: str, said: Said) -> dict[str, Any]
 def calls_in(text: str) -> list[Mapping[str, Any]]:
     """The calls that are written in the text of a turn; none if it is other text."""
     calls = structure(text)
-    calls = [calls] if isinstance(calls, Mapping) else calls
+    if isinstance(calls, Mapping):
+        calls = [calls]
     return calls if _all_named(calls) else []
 
 
 def tools_of(row: Mapping[str, Any]) -> tuple[dict[str, Any], ...]:
-    """The tools that a row describes in `tools` or `functions`, as a list or as text; none if the column holds something else."""
+    """Return the tool schemas in `tools` or `functions`, given as a list or as text; none if the column holds other data."""
     tools = _parsed(row.get("tools") or row.get("functions"))
     if isinstance(tools, list):
         tools = [_parsed(tool) for tool in tools]
         if all(isinstance(tool, Mapping) and "functionDeclarations" in tool for tool in tools):  # Gemini
             tools = [function for tool in tools for function in tool["functionDeclarations"]]
-    return tuple(map(_tool, tools)) if _all_named(tools) else ()
+    if not _all_named(tools):
+        return ()
+    return tuple(map(_tool, tools))
 
 
 def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
     if "function" in tool:
         return dict(tool)
-    ours = {"input_schema": "parameters"}  # Anthropic's name
-    return {
-        "type": "function",
-        "function": {ours.get(name, name): value for name, value in tool.items() if name != "type"},
-    }
+    renames = {"input_schema": "parameters"}  # Anthropic's name
+    function = {renames.get(name, name): value for name, value in tool.items() if name != "type"}
+    return {"type": "function", "function": function}
 
 
 def readable(turn: Message | Response) -> str:
@@ -170,10 +175,12 @@ def readable(turn: Message | Response) -> str:
 
 
 def without_nulls(value: Any) -> Any:
-    """The value without nulls in its mappings: in Parquet files all calls have the arguments of all functions, null where there is none."""
+    """Remove nulls from nested mappings. In Parquet, every call has the arguments of all functions, mostly null."""
     if isinstance(value, Mapping):
         return {name: without_nulls(inner) for name, inner in value.items() if inner is not None}
-    return [without_nulls(inner) for inner in value] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [without_nulls(inner) for inner in value]
+    return value
 
 
 def _all_named(functions: Any) -> TypeGuard[list[Mapping[str, Any]]]:
@@ -186,7 +193,7 @@ def _all_named(functions: Any) -> TypeGuard[list[Mapping[str, Any]]]:
 
 
 def _function(value: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Name and arguments, or name and parameters: OpenAI has them one level deeper."""
+    """Return the name with the arguments or parameters, which OpenAI nests one level deeper."""
     inner = value.get("function", value)
     return inner if isinstance(inner, Mapping) else {}
 
@@ -196,10 +203,13 @@ def _call(call: Mapping[str, Any]) -> dict[str, Any]:
     arguments = _parsed(function.get("arguments"))
     if isinstance(arguments, Mapping):
         function["arguments"] = dict(arguments)  # templates write them as JSON, so text would be written twice
-    return {**({"id": call["id"]} if call.get("id") else {}), "type": "function", "function": function}
+    call_id = {"id": call["id"]} if call.get("id") else {}
+    return {**call_id, "type": "function", "function": function}
 
 
 def _parsed(value: Any) -> Any:
-    """The list or mapping that a text is; any other value unchanged."""
-    parsed = structure(value) if isinstance(value, str) else None
+    """Parse a text that is a list or a mapping. Other values are unchanged."""
+    if not isinstance(value, str):
+        return value
+    parsed = structure(value)
     return value if parsed is None else parsed

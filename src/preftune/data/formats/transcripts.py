@@ -1,4 +1,4 @@
-"""Whole conversations in one text: with role markers, or as chat templates and well-known notebooks write them."""
+"""Parse conversations in a single text: role markers (HH), chat templates (ChatML, Llama) and headings (Alpaca)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from preftune.data.tables.names import cell_words, column_names, plain_name
 from preftune.data.tables.values import is_missing
 
 ROLES = {word: role for role in ("system", "user", "assistant", "tool") for word in cell_words(role)}
-"""What other tools call the roles."""
+"""Maps the role names of other tools to ours."""
 
 # What begins a turn. One space after an HH marker belongs to the marker; more spaces are text.
 _MARKERS = {
@@ -33,7 +33,7 @@ _TEMPLATES = tuple(
         r"<｜(User|Assistant)｜>",  # DeepSeek
     )
 )
-"""What begins a turn in texts that a chat template wrote, with the role's name."""
+"""The start of a turn in texts rendered by a chat template, with the role's name as group 1."""
 _HEADINGS = tuple(
     re.compile(begins)
     for begins in (
@@ -45,7 +45,7 @@ _HEADINGS = tuple(
         r"(?:\A|(?<=\s))(USER|ASSISTANT):[ ]?",  # Vicuna
     )
 )
-"""The same for headings. White space before them is no text."""
+"""The same for headings. Whitespace before them is not text."""
 _LABELS = tuple(
     re.compile(rf"(?:\A|(?<=\n))<?({names})>?:[ ]?")
     for names in (
@@ -58,8 +58,9 @@ _LABELS = tuple(
         "Customer|Agent",
     )
 )
-"""Plainer headings, which other texts may have too: a conversation begins with one."""
-_USER, _ASSISTANT = ("instruction", "question", "q", "instruct"), ("response", "answer", "a", "output")
+"""Plain headings that other texts may contain too, so they count only if the text begins with one."""
+_USER = ("instruction", "question", "q", "instruct")
+_ASSISTANT = ("response", "answer", "a", "output")
 _ROLES_IN_TEXTS = ROLES | dict.fromkeys(_USER, "user") | dict.fromkeys(_ASSISTANT, "assistant")
 _LLAMA_2 = re.compile(
     r"\[INST\](?:\s*<<SYS>>\n(.*?)\n<</SYS>>)?(.*?)\[/INST\](.*?)(?:</s>|(?=<s>|\[INST\])|\Z)", re.DOTALL
@@ -92,10 +93,10 @@ def transcript(text: str) -> list[TranscriptTurn]:
     for opening, marker in _MARKERS.items():
         if text.lstrip().startswith(opening.lstrip()):
             markers = list(marker.finditer(text))
-            ends = [m.start() for m in markers[1:]] + [len(text)]
+            ends = [match.start() for match in markers[1:]] + [len(text)]
             return [
-                TranscriptTurn(Message(ROLES[m[1].lower()], text[m.end() : end]), m.end())
-                for m, end in zip(markers, ends)
+                TranscriptTurn(Message(ROLES[match[1].lower()], text[match.end() : end]), match.end())
+                for match, end in zip(markers, ends)
             ]
     raise RowError("not_a_transcript", f"text begins {text[:40]!r}")
 
@@ -103,7 +104,7 @@ def transcript(text: str) -> list[TranscriptTurn]:
 def conversation_in(text: str) -> tuple[Message, ...]:
     """The turns of a text that is a whole conversation; none if it is other text.
 
-    Text before the first turn is a system turn, except for Alpaca's own sentence.
+    Text before the first turn is a system turn, except for Alpaca's standard preamble.
     """
     if text.lstrip().startswith(tuple(opening.lstrip() for opening in _MARKERS)):
         turns = tuple(turn.message for turn in transcript(text))
@@ -115,7 +116,7 @@ def conversation_in(text: str) -> tuple[Message, ...]:
             for match in _LLAMA_2.finditer(text)
             for turn in zip(("system", "user", "assistant"), match.groups(), strict=True)
         ]
-        return tuple(Message(role, said.strip()) for role, said in spoken if said and said.strip())
+        return tuple(Message(role, content.strip()) for role, content in spoken if content and content.strip())
     styles = (_split(text, begins) for begins in (*_TEMPLATES, *_HEADINGS, *_LABELS))
     return next(filter(_has_answer, styles), ())
 
@@ -125,28 +126,37 @@ def _has_answer(turns: tuple[Message, ...]) -> bool:
 
 
 def _split(text: str, begins: re.Pattern[str]) -> tuple[Message, ...]:
-    """The turns that begin where the pattern says; none if there are less than two."""
+    """Split a text into turns at each match of `begins`; return no turns if there are fewer than two."""
     openings = list(begins.finditer(text))
     if len(openings) < 2:
         return ()
     opening = _ALPACA_OPENING.sub("", _BOS.sub("", text[: openings[0].start()])).strip()
     if opening and begins in _LABELS:
         return ()
-    turns = [Message("system", opening)] if opening else []
-    for match, later in zip(openings, [*openings[1:], None], strict=True):
-        said = text[match.end() : later.start() if later else len(text)]
-        said = _without_ends(said.rstrip() if later and begins not in _TEMPLATES else said)
+    turns = []
+    if opening:
+        turns.append(Message("system", opening))
+    for match, following in zip(openings, [*openings[1:], None], strict=True):
+        end = following.start() if following else len(text)
+        content = text[match.end() : end]
+        if following and begins not in _TEMPLATES:
+            content = content.rstrip()
+        content = _without_ends(content)
         if match[1] == "Instruction":
-            instruction, _, more = said.partition("### Input:")
-            said = f"{instruction.rstrip()}\n{more.strip()}" if more.strip() else instruction.rstrip()
-        turns.append(Message(_ROLES_IN_TEXTS[match[1].lower()], said))
+            instruction, _, alpaca_input = content.partition("### Input:")
+            content = instruction.rstrip()
+            if alpaca_input.strip():
+                content += f"\n{alpaca_input.strip()}"
+        turns.append(Message(_ROLES_IN_TEXTS[match[1].lower()], content))
     return tuple(turns)
 
 
 def _without_ends(text: str) -> str:
-    """The text without the tokens that end a turn, and what follows them."""
-    while (whole := text.rstrip()).endswith(_ENDS):
-        text = next(whole.removesuffix(end) for end in _ENDS if whole.endswith(end))
+    """Remove trailing end-of-turn tokens, and the whitespace after them."""
+    stripped = text.rstrip()
+    while stripped.endswith(_ENDS):
+        text = next(stripped.removesuffix(end) for end in _ENDS if stripped.endswith(end))
+        stripped = text.rstrip()
     return text
 
 
@@ -156,24 +166,26 @@ _OF_TURN = re.compile("(?:comment|message|turn)_")
 
 
 def is_speaker(column: str) -> bool:
-    """Whether a column is called like one with the person who wrote a turn."""
+    """Return whether a column's name suggests the author of a turn."""
     return _OF_TURN.sub("", plain_name(column), count=1) in column_names("speaker")
 
 
 def is_text(column: str) -> bool:
-    """Whether a column is called like one with what somebody wrote in a turn."""
+    """Return whether a column's name suggests the text of a turn."""
     return plain_name(column) in column_names("said")
 
 
 def role_in(cell: Any) -> str:
     """The role that a cell names, as a key of ROLES; the cell itself where it names a person."""
-    said = str(cell).strip()
-    return next((role for role in (said.lower(), plain_name(said)) if role in ROLES), said)
+    name = str(cell).strip()
+    return next((role for role in (name.lower(), plain_name(name)) if role in ROLES), name)
 
 
 def columns_of_message(row: Mapping[str, Any]) -> tuple[str, str] | None:
-    """The columns with a person and what this one wrote, as in chats and forms. A text with an `author` may be an article."""
+    """Return the speaker and text columns of a chat or form. `author` does not count: the text may be an article."""
     names = {plain_name(name): name for name in reversed(list(row)) if not is_missing(row[name])}
     speaker = next((column for name, column in names.items() if name != "author" and is_speaker(name)), None)
     text = next((column for name, column in names.items() if is_text(name) and isinstance(row[column], str)), None)
-    return (speaker, text) if speaker and text and isinstance(row[speaker], str | int) else None
+    if speaker and text and isinstance(row[speaker], str | int):
+        return speaker, text
+    return None

@@ -1,4 +1,4 @@
-"""Labels and ratings inside the messages of a conversation: `{"role": "assistant", "content": ..., "feedback": "thumbs_down"}`."""
+"""Per-turn feedback inside a conversation: `{"role": "assistant", "content": ..., "feedback": "thumbs_down"}`."""
 
 from __future__ import annotations
 
@@ -66,11 +66,14 @@ def iter_feedback_fields(fields: Mapping[str, Any], prefix: str = "", depth: int
 
 def read_turn_feedback(turn: Mapping[str, Any]) -> TurnFeedback:
     """Read the label and the score of a turn. Where fields disagree, the negative label wins."""
-    labels, negative_flags = list[bool](), list[bool]()
-    score, paths = None, set[str]()
+    labels: list[bool] = []
+    negative_flags: list[bool] = []
+    score = None
+    paths: set[str] = set()
     for path, value in iter_feedback_fields(turn):
         name = path.rpartition(".")[2]
-        kind, number = _field_kind(name), number_or_none(value)
+        kind = _field_kind(name)
+        number = number_or_none(value)
         is_thumb = path == "annotation.rating"  # Open WebUI writes 1 and -1
         if kind == "turn_score" and number is not None and not is_thumb:
             if score is not None:
@@ -99,7 +102,7 @@ def _combine_labels(labels: list[bool], negative_flags: list[bool]) -> bool | No
 def split_rated_turns(row: Row) -> list[Row]:
     """Split a conversation with rated answers into one row for each answer, with that answer's `label` and `score`.
 
-    Earlier answers get `weight: 0`, so that each answer is trained on in its own row only. Other rows are returned as they are.
+    Earlier answers get `weight: 0`, so that each answer is trained on only once. Other rows are returned as they are.
     """
     column = _conversation_column(row)
     if column is None or not _has_extra_fields(row[column]):
@@ -113,19 +116,19 @@ def split_rated_turns(row: Row) -> list[Row]:
     first_learned = 0
     for end in ends:
         feedback = read_turn_feedback(turns[end])
-        if feedback.label is False:  # nor are the tool calls that led to a bad answer learned
+        if feedback.label is False:  # the tool calls that led to a bad answer are not trained on either
             first_learned = end
         is_last = end == ends[-1]
         context = [{**turn, "weight": 0} if _is_answer(turn) else turn for turn in turns[:first_learned]]
-        own_turns = turns[first_learned:] if is_last else turns[first_learned : end + 1]
-        part = {**row, column: context + own_turns, "loss_mask": None}
+        answer_turns = turns[first_learned:] if is_last else turns[first_learned : end + 1]
+        part = {**row, column: context + answer_turns, "loss_mask": None}
         rows.append(_with_feedback(part, feedback, is_last=is_last))
         first_learned = end + 1
     return rows or [row]
 
 
 def split_rated_prompts(row: Row) -> list[Row]:
-    """As `split_rated_turns`, where only prompts are read: a conversation that ends with a question is one prompt."""
+    """Like `split_rated_turns`, for reading prompts only: a conversation that ends with a question is one prompt."""
     column = _conversation_column(row)
     if column is None or not row[column] or not _is_answer(single_turns(row[column])[-1]):
         return [row]
@@ -134,7 +137,9 @@ def split_rated_prompts(row: Row) -> list[Row]:
 
 def _conversation_column(row: Row) -> str | None:
     column = next((name for name in _CONVERSATION_COLUMNS if name in row), None)
-    return column if column is not None and isinstance(row[column], list) else None
+    if column is None or not isinstance(row[column], list):
+        return None
+    return column
 
 
 def _has_extra_fields(turns: list[Any]) -> bool:
@@ -157,7 +162,7 @@ def _ends_answer(turns: list[Any], index: int) -> bool:
 
 
 def _with_feedback(row: dict[str, Any], feedback: TurnFeedback, *, is_last: bool) -> Row:
-    """Add a turn's feedback to its row. The row's own score and positive label are those of the last answer."""
+    """Add a turn's feedback to its row. A row-level score or positive label applies to the last answer."""
     row_labels = [truth(row[name]) for name in _LABEL_COLUMNS if is_truth(row.get(name))]
     label = feedback.label
     if False in row_labels and (is_last or label is None):
@@ -170,7 +175,10 @@ def _with_feedback(row: dict[str, Any], feedback: TurnFeedback, *, is_last: bool
 
 
 def find_unread_feedback(row: Row, *, reads_turns: bool) -> set[str]:
-    """Return the paths of feedback in the row's messages that no record has. `reads_turns`: the row is split by `split_rated_turns`."""
+    """Return the paths of feedback in the row's messages that no record has.
+
+    `reads_turns` says that the row is split by `split_rated_turns`.
+    """
     unread = set[str]()
     read_column = _conversation_column(row) if reads_turns else None
     for column, value in row.items():

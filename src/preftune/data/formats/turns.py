@@ -1,4 +1,4 @@
-"""Lists of messages in any dialect as `Message`s, prompts and responses, with unchanged text."""
+"""Parse chat messages in any dialect into `Message`s, prompts and responses, with their loss masks. Text is unchanged."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from preftune.data.reasons import RowError
 from preftune.data.records import Message, Response
 from preftune.data.tables.values import number
 
-# --- marks of what SFT learns: all become `weight: 0` in the `extra` of a turn -----------------------------------------------------------
+# --- SFT loss masks: all become `weight: 0` in the `extra` of a turn ---
 
 _LEARNED = ("loss", "train", "training", "trainable", "loss_mask", "weight", "loss_weight", "output_with_loss")
 _RANGES = ("train_detail", "training_detail")
@@ -23,9 +23,10 @@ MARKS = (*_LEARNED, *_RANGES, "masked")
 
 
 def weight(turn: Mapping[str, Any], role: str, text: str) -> dict[str, int]:
-    """`{"weight": 0}` for an assistant turn that is marked as not to be learned, else nothing. Unmarked assistant turns are learned."""
+    """Return `{"weight": 0}` for an assistant turn that is masked from the loss, else {}. Unmarked turns are trained on."""
     shares = [_share(turn[name], name) for name in _LEARNED if turn.get(name) is not None]
-    shares += [1 - _share(turn["masked"], "masked")] if turn.get("masked") is not None else []
+    if turn.get("masked") is not None:
+        shares.append(1 - _share(turn["masked"], "masked"))
     shares += [_part(turn[name], text, name) for name in _RANGES if turn.get(name)]
     if role != "assistant":
         if any(shares):
@@ -35,7 +36,7 @@ def weight(turn: Mapping[str, Any], role: str, text: str) -> dict[str, int]:
 
 
 def _share(value: Any, name: str) -> int:
-    """1 for a turn to learn, 0 for another."""
+    """Return 1 for a turn to train on, 0 for a masked one."""
     try:
         share = number({"true": 1, "false": 0}.get(str(value).lower(), value))
     except ValueError:
@@ -46,20 +47,23 @@ def _share(value: Any, name: str) -> int:
 
 
 def _part(ranges: Any, text: str, name: str) -> int:
-    """axolotl's ranges of characters: 1 if they cover the whole text, 0 if they leave out all of it."""
+    """Parse axolotl's character ranges: return 1 if they train on the whole text, 0 if on none of it."""
     marked = [(part["begin_offset"], part["end_offset"], _share(part["train"], name)) for part in ranges]
     if not any(learned for *_, learned in marked):
         return 0
     covered = 0
     for begin, end, learned in sorted(marked):
-        covered = max(covered, end + 1) if begin <= covered and learned else -1
+        if begin <= covered and learned:
+            covered = max(covered, end + 1)
+        else:
+            covered = -1
     if covered < len(text):
         raise RowError("loss_mark", f"{name} marks a part of a turn")
     return 1
 
 
 def with_marks(turns: Any, marks: Any) -> Any:
-    """The turns of a row with the marks that its list `loss_mask` has for them."""
+    """Return the turns, each with its entry of the row's `loss_mask` list."""
     if not isinstance(marks, Sequence) or isinstance(marks, str) or not isinstance(turns, list):
         return turns
     first = turns[0] if turns and isinstance(turns[0], Mapping) else {}
@@ -73,41 +77,45 @@ def with_marks(turns: Any, marks: Any) -> Any:
 
 Prompt = str | tuple[Message, ...]
 LATER = "later_turns"
-"""In the `meta` of a response: the turns of its conversation that came after it."""
+"""The key in a response's `meta` for the turns of its conversation that came after it."""
 
 _EXCHANGES = (("human", "assistant"), ("user", "assistant"), ("input", "output"), ("prompt", "response"))
-"""Fields of data sets that write a question and its answer as one turn."""
+"""Fields of datasets that write a question and its answer as one turn."""
 
 
 def messages(turns: Any) -> tuple[Message, ...]:
-    """The messages of a list. Calls of tools that follow each other, or an assistant's text, are one turn, as templates write them."""
-    if isinstance(turns, str) and (spoken := conversation_in(turns)):
-        return spoken
+    """Parse a list of turns. Tool calls are merged into the preceding assistant turn, as chat templates expect."""
+    if isinstance(turns, str):
+        from_text = conversation_in(turns)
+        if from_text:
+            return from_text
     if not isinstance(turns, list):
-        said = f"the text {turns[:40]!r}" if isinstance(turns, str) else f"a {type(turns).__name__}"
-        raise RowError("wrong_type", f"a conversation is {said}, not a list of turns")
-    whole: list[Message] = []
+        actual = f"the text {turns[:40]!r}" if isinstance(turns, str) else f"a {type(turns).__name__}"
+        raise RowError("wrong_type", f"a conversation is {actual}, not a list of turns")
+    result: list[Message] = []
     for turn in single_turns(turns):
-        read = _read(turn)
-        before = whole[-1] if whole else None
+        parsed = _read(turn)
         if (
-            before
-            and before.role == "assistant"
+            result
+            and result[-1].role == "assistant"
             and _role(turn) in CALLS
-            and before.extra.get("weight") == read[0].extra.get("weight")
+            and result[-1].extra.get("weight") == parsed[0].extra.get("weight")
         ):
-            calls = [*before.extra.get("tool_calls", ()), *read[0].extra.get("tool_calls", ())]
-            text = before.content + read[0].content
-            whole[-1] = replace(
-                before, content=text, extra={**before.extra, "tool_calls": calls} if calls else before.extra
-            )
+            result[-1] = _merge_tool_calls(result[-1], parsed[0])
         else:
-            whole += read
-    return tuple(whole)
+            result += parsed
+    return tuple(result)
+
+
+def _merge_tool_calls(first: Message, second: Message) -> Message:
+    """Return `first` with the text and the tool calls of `second` appended."""
+    calls = [*first.extra.get("tool_calls", ()), *second.extra.get("tool_calls", ())]
+    extra = {**first.extra, "tool_calls": calls} if calls else first.extra
+    return replace(first, content=first.content + second.content, extra=extra)
 
 
 def _read(turn: Any) -> list[Message]:
-    """The messages of one turn: Anthropic's and Gemini's user turns also hold results of tools."""
+    """Parse one turn into messages: Anthropic's and Gemini's user turns may also hold tool results."""
     if not isinstance(turn, Mapping):
         raise RowError("wrong_type", f"a turn is a {type(turn).__name__}, not an object with role and content")
     name = _role(turn)
@@ -118,12 +126,17 @@ def _read(turn: Any) -> list[Message]:
     role = ROLES[name]
     if not any(field in turn for field in (*TEXTS, *TURN_FIELDS)):
         raise RowError("missing_field", f"a turn has no content; it has {', '.join(map(str, turn))}")
-    whole = said(turn, role)
-    if name in CALLS and (calls := calls_in(whole.text)):
-        whole.calls, whole.text = calls, ""  # the text was the call
-    results = [Message("tool", text, extra) for text, extra in whole.results]
-    extra = turn_extra(turn, role, whole) | weight(turn, role, whole.text)
-    return results if results and not whole.text and not extra else [*results, Message(role, whole.text, extra)]
+    content = said(turn, role)
+    if name in CALLS:
+        calls = calls_in(content.text)
+        if calls:  # the text was the call
+            content.calls = calls
+            content.text = ""
+    results = [Message("tool", text, extra) for text, extra in content.results]
+    extra = turn_extra(turn, role, content) | weight(turn, role, content.text)
+    if results and not content.text and not extra:
+        return results
+    return [*results, Message(role, content.text, extra)]
 
 
 def _role(turn: Mapping[str, Any]) -> str:
@@ -142,27 +155,33 @@ def is_learned(turn: Mapping[str, Any]) -> bool:
 
 
 def _speaker(turn: Mapping[str, Any]) -> str:
-    """The field of a turn that says who speaks."""
-    named = next((field for field in ("role", "from", "speaker", "sender", "sender_name") if turn.get(field)), None)
-    return named or ("type" if turn.get("type") in ("human", "ai", "system", "tool") else "role")  # LangChain
+    """Return the field of a turn that holds its role."""
+    for field in ("role", "from", "speaker", "sender", "sender_name"):
+        if turn.get(field):
+            return field
+    if turn.get("type") in ("human", "ai", "system", "tool"):  # LangChain
+        return "type"
+    return "role"
 
 
 def turn_fields(turns: Any) -> dict[str, list[dict[str, Any]]]:
-    """Other fields of the turns (a name, an id) with the index of the turn, for `meta`; nothing if there are none."""
-    known = {"role", "from", *TEXTS, *TURN_FIELDS, *MARKS}
+    """Return the turns' other fields (a name, an id) with their turn index, for `meta`; {} if there are none."""
+    if not isinstance(turns, list):
+        return {}
+    common_fields = {"role", "from", *TEXTS, *TURN_FIELDS, *MARKS}
     extras = []
-    for index, turn in enumerate(single_turns(turns) if isinstance(turns, list) else ()):
-        read = known | {"tool_call_id", "name"} if ROLES[_role(turn)] == "tool" else known
-        more = {
-            key: value for key, value in turn.items() if key not in {*read, _speaker(turn)} and value not in (None, [])
-        }
-        if more:
-            extras.append({"turn": index, **more})
+    for index, turn in enumerate(single_turns(turns)):
+        used = {*common_fields, _speaker(turn)}
+        if ROLES[_role(turn)] == "tool":
+            used |= {"tool_call_id", "name"}
+        others = {key: value for key, value in turn.items() if key not in used and value not in (None, [])}
+        if others:
+            extras.append({"turn": index, **others})
     return {"turn_fields": extras} if extras else {}
 
 
 def single_turns(turns: list[Any]) -> list[Any]:
-    """The turns, where some data sets write a question and its answer as one: {"human": ..., "assistant": ...}."""
+    """Split items that hold both a question and its answer, {"human": ..., "assistant": ...}, into single turns."""
     if turns and all(isinstance(turn, Mapping) and "Role" in turn for turn in turns):  # as .NET writes them
         return [{str(name).lower(): value for name, value in turn.items()} for turn in turns]
     for asked, answered in _EXCHANGES:
@@ -171,28 +190,43 @@ def single_turns(turns: list[Any]) -> list[Any]:
     return turns
 
 
-def _exchange(turn: Mapping[str, Any], asked: str, answered: str) -> list[dict[str, Any]]:
-    """System, question and answer; other fields belong to the answer."""
-    more = {name: value for name, value in turn.items() if name not in (asked, answered, "system")}
-    system = [{"role": "system", "content": turn["system"]}] if turn.get("system") else []
-    question = [{"role": "user", "content": turn[asked]}] if turn[asked] or not system else []
-    return [*system, *question, {**more, "role": "assistant", "content": turn[answered]}]
+def _exchange(turn: Mapping[str, Any], question_key: str, answer_key: str) -> list[dict[str, Any]]:
+    """Return the system, user and assistant turns of one item. Its other fields belong to the answer."""
+    others = {name: value for name, value in turn.items() if name not in (question_key, answer_key, "system")}
+    before = []
+    if turn.get("system"):
+        before.append({"role": "system", "content": turn["system"]})
+    if turn[question_key] or not before:
+        before.append({"role": "user", "content": turn[question_key]})
+    return [*before, {**others, "role": "assistant", "content": turn[answer_key]}]
 
 
 def in_turn(texts: Iterable[str]) -> tuple[Message, ...]:
-    """What the user and the assistant said in turn."""
+    """Return the texts as alternating user and assistant messages."""
     return tuple(Message("assistant" if number % 2 else "user", text) for number, text in enumerate(texts))
 
 
 def exchanges(src: Any, tgt: Any, *, asks: bool) -> tuple[Message, ...]:
-    """PaddleNLP's turns: `src` has those of the user, `tgt` those of the assistant, each a text or a list. With `asks` the user is last."""
-    several = lambda value: value if isinstance(value, list) else [value] if value else []
-    users, replies = ([text_of(text, field="a turn") for text in several(value)] for value in (src, tgt))
-    if not users or not (replies or asks):
-        raise RowError("empty_response" if users else "empty_prompt")
-    if len(users) != len(replies) + asks:
+    """Interleave PaddleNLP's user turns (`src`) and assistant turns (`tgt`). With `asks` the user speaks last."""
+    users = _list_turn_texts(src)
+    replies = _list_turn_texts(tgt)
+    if not users:
+        raise RowError("empty_prompt")
+    if not replies and not asks:
+        raise RowError("empty_response")
+    expected_replies = len(users) - 1 if asks else len(users)
+    if len(replies) != expected_replies:
         raise RowError("turns_mismatch", f"{len(users)} src turns and {len(replies)} tgt turns")
     return in_turn(text for exchange in zip_longest(users, replies) for text in exchange if text is not None)
+
+
+def _list_turn_texts(value: Any) -> list[str]:
+    """Return the texts of a value that is a list of texts, one text, or empty."""
+    if isinstance(value, list):
+        return [text_of(text, field="a turn") for text in value]
+    if not value:
+        return []
+    return [text_of(value, field="a turn")]
 
 
 def as_turns(prompt: Prompt) -> tuple[Message, ...]:
@@ -201,24 +235,25 @@ def as_turns(prompt: Prompt) -> tuple[Message, ...]:
 
 
 def images_in(prompt: str | Sequence[Message]) -> tuple[str, ...]:
-    """All images of a prompt, in order: files or `data:` addresses. In the text of its turn each has an `<image>`."""
-    return () if isinstance(prompt, str) else tuple(image for turn in prompt for image in turn.extra.get("images", ()))
+    """Return all images of a prompt in order, as files or `data:` URLs. Each has an `<image>` in its turn's text."""
+    if isinstance(prompt, str):
+        return ()
+    return tuple(image for turn in prompt for image in turn.extra.get("images", ()))
 
 
 def conversation(turns: tuple[Message, ...]) -> tuple[tuple[Message, ...], Response]:
-    """(prompt, response) of a conversation. The response is its last assistant turn that is learned."""
+    """Split a conversation into (prompt, response). The response is the last assistant turn that is not masked."""
     answers = [index for index, turn in enumerate(turns) if turn.role == "assistant"]
     learned = [index for index in answers if turns[index].extra.get("weight") != 0]
+    if not answers:
+        raise RowError("no_response", "it has no assistant turn")
     if not learned:
-        raise RowError(
-            "no_response",
-            "all assistant turns are marked as not to be learned" if answers else "it has no assistant turn",
-        )
+        raise RowError("no_response", "all assistant turns are marked as not to be learned")
     return turns[: learned[-1]], response_from(turns[learned[-1]], turns[learned[-1] + 1 :])
 
 
 def without_response(turns: tuple[Message, ...], responses: Iterable[Response]) -> tuple[Message, ...]:
-    """The turns up to the last question: some data sets write one of the responses behind it."""
+    """Return the turns up to the last question: some datasets append one of the responses to it."""
     if not turns or turns[-1].role != "assistant":
         return turns
     if turns[-1].content not in [response.text for response in responses]:
@@ -227,9 +262,9 @@ def without_response(turns: tuple[Message, ...], responses: Iterable[Response]) 
 
 
 def prompt_of(value: Any) -> Prompt:
-    """A prompt from messages, from a transcript with role markers, or from plain text, which stays a string.
+    """Parse a prompt from messages, from a transcript with role markers, or from plain text, which stays a string.
 
-    An empty assistant turn at the end of a transcript ("\\n\\nAssistant:") is removed: the chat template adds its own.
+    An empty assistant turn at the end of a transcript ("\\n\\nAssistant:") is removed: the chat template adds one.
     """
     if value is None:
         raise RowError("empty_prompt", "it is null")
@@ -243,8 +278,9 @@ def prompt_of(value: Any) -> Prompt:
         turns = tuple(turn.message for turn in transcript(value))
     else:
         return value
-    cue = turns[-1].role == "assistant" and not turns[-1].content.strip()
-    return turns[:-1] if cue else turns
+    if turns[-1].role == "assistant" and not turns[-1].content.strip():
+        return turns[:-1]
+    return turns
 
 
 _NEMO_TURN = "<extra_id_1>"
@@ -256,12 +292,14 @@ def _nemo(prompt: str) -> tuple[Message, ...]:
         raise RowError("not_text", "the prompt has attributes for SteerLM (<extra_id_2>)")
     first, *rest = re.split(r"<extra_id_[01]>(System|User|Assistant)(?:\n|\Z)", prompt)
     turns = [Message(ROLES[role.lower()], text.rstrip()) for role, text in zip(rest[::2], rest[1::2], strict=True)]
-    opening = [Message("user", first.rstrip())] if first.strip() else []
-    return (*opening, *(turn for turn in turns if turn.role != "system" or turn.content.strip()))
+    turns = [turn for turn in turns if turn.role != "system" or turn.content.strip()]
+    if first.strip():
+        return (Message("user", first.rstrip()), *turns)
+    return tuple(turns)
 
 
 def text_of(value: Any, *, field: str = "response") -> str:
-    """The value, if it is text. Null becomes "", which `checked` refuses later."""
+    """Return the value; raise RowError if it is not text. Null becomes "", which `validate_example` rejects later."""
     if value is None:
         return ""
     if not isinstance(value, str):
@@ -270,10 +308,10 @@ def text_of(value: Any, *, field: str = "response") -> str:
 
 
 def response_of(value: Any, prompt_field: Any = None, *, field: str = "response") -> Response:
-    """A response that is a string, a message, or a list of one of them.
+    """Parse a response that is a string, a message, or a list of one of them.
 
-    After an HH prompt ("...\\n\\nAssistant:") one space at the beginning belongs to the marker. After one in NeMo's template, the marker of
-    the next turn is removed.
+    After an HH prompt ("...\\n\\nAssistant:"), one leading space belongs to the marker. After a prompt in NeMo's
+    template, the marker of the next turn is removed.
     """
     if isinstance(value, list) and len(value) == 1:
         value = value[0]
@@ -297,12 +335,14 @@ def response_of(value: Any, prompt_field: Any = None, *, field: str = "response"
 
 
 def response_from(turn: Message, later: Sequence[Message] = ()) -> Response:
-    """An assistant turn as a response. The turns after it are left out; its `meta` has them."""
+    """Convert an assistant turn to a response. The `later` turns are kept only in its `meta`."""
     if turn.extra.get("images"):
         raise RowError("bad_image", "a response has an image")
     if turn.extra.get("weight") == 0:
         raise RowError("no_response", "the response is marked as not to be learned")
-    meta = {LATER: [{"role": after.role, "content": after.content} for after in later]} if later else {}
+    meta = {}
+    if later:
+        meta[LATER] = [{"role": after.role, "content": after.content} for after in later]
     return Response(turn.content, extra=turn.extra, meta=meta)
 
 
@@ -312,31 +352,32 @@ def response_from(turn: Message, later: Sequence[Message] = ()) -> Response:
 def transcripts(texts: Sequence[str]) -> tuple[tuple[Message, ...], list[Response]]:
     """Split transcripts into their shared prompt and the response of each.
 
-    The prompt is all first *turns* that are equal; responses may begin with equal characters. All text after it is the response, also
-    a role marker that the model wrote itself, up to a last user turn.
+    The prompt is the common prefix of whole *turns*; responses may begin with equal characters. All text after it, up
+    to a final user turn, is the response, including any role marker that the model wrote itself.
     """
-    turns = [transcript(text) for text in texts]
-    ends = [_end([turn.message for turn in conversation]) for conversation in turns]
-    shared = shared_turns(
-        [[turn.message for turn in conversation[:end]] for conversation, end in zip(turns, ends, strict=True)]
-    )
+    parsed = [transcript(text) for text in texts]
+    dialogues = []
+    for turns in parsed:
+        dialogues.append([turn.message for turn in turns])
+    ends = [_end(dialogue) for dialogue in dialogues]
+    shared = shared_turns([dialogue[:end] for dialogue, end in zip(dialogues, ends, strict=True)])
     responses = []
-    for text, conversation, end in zip(texts, turns, ends, strict=True):
-        if any(turn.message.role == "user" for turn in conversation[shared:end]):
+    for text, turns, dialogue, end in zip(texts, parsed, dialogues, ends, strict=True):
+        if any(message.role == "user" for message in dialogue[shared:end]):
             raise RowError("diverges_before_response", f"only the first {shared} turns are shared")
-        last = conversation[end - 1]
-        whole = Message("assistant", text[conversation[shared].start : last.start + len(last.message.content)])
-        responses.append(response_from(whole, [turn.message for turn in conversation[end:]]))
-    return tuple(turn.message for turn in turns[0][:shared]), responses
+        last = turns[end - 1]
+        answer = Message("assistant", text[turns[shared].start : last.start + len(last.message.content)])
+        responses.append(response_from(answer, dialogue[end:]))
+    return tuple(dialogues[0][:shared]), responses
 
 
 def _end(turns: Sequence[Message]) -> int:
-    """Where a conversation ends without the turns after its last response."""
-    return max((n for n, turn in enumerate(turns, 1) if turn.role == "assistant"), default=len(turns))
+    """Return the index after the last assistant turn, or the length if there is none."""
+    return max((end for end, turn in enumerate(turns, 1) if turn.role == "assistant"), default=len(turns))
 
 
 def shared_turns(conversations: Sequence[Sequence[Message]]) -> int:
-    """Number of equal first turns. The last turn of a conversation is never counted."""
+    """Count the leading turns that all conversations share. The last turn of a conversation is never counted."""
     limit = min(len(turns) for turns in conversations) - 1
     shared = 0
     while shared < limit and all(turns[shared] == conversations[0][shared] for turns in conversations):
@@ -347,7 +388,7 @@ def shared_turns(conversations: Sequence[Sequence[Message]]) -> int:
 
 
 def last_turns(conversations: Sequence[tuple[Message, ...]]) -> tuple[tuple[Message, ...], list[Response]]:
-    """(prompt, responses) of conversations that differ in their last response alone.
+    """Split conversations that differ only in their last response into (prompt, responses).
 
     User turns after the last response are left out.
     """
@@ -358,6 +399,5 @@ def last_turns(conversations: Sequence[tuple[Message, ...]]) -> tuple[tuple[Mess
     shared = shared_turns(answered)
     if any(len(turns) != shared + 1 for turns in answered):
         raise RowError("diverges_before_response", f"only the first {shared} turns are shared")
-    return answered[0][:shared], [
-        response_from(turns[end - 1], turns[end:]) for turns, end in zip(conversations, ends, strict=True)
-    ]
+    responses = [response_from(turns[end - 1], turns[end:]) for turns, end in zip(conversations, ends, strict=True)]
+    return answered[0][:shared], responses

@@ -1,4 +1,4 @@
-"""Labels that a file's reading misses: read those whose column is filled only after the first rows, and report all others."""
+"""Labels that format detection misses: read those that appear only after the first rows, and report all others."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SAMPLE_ROWS = 20
 def add_late_labels(
     how: Reading, late_columns: Sequence[str], read_rows: Callable[[], Iterator[SourceRow]]
 ) -> Reading | None:
-    """Return the reading with the labels and ratings among `late_columns`, which are empty in the first rows; None if there are none.
+    """Add the label and rating columns among `late_columns`, which are empty in the first rows; None if there are none.
 
     In logs most answers have no feedback, so the first rows often do not show what such a column holds.
     """
@@ -35,14 +35,14 @@ def add_late_labels(
     for column in candidates:
         filled = (row for _, row in read_rows() if isinstance(row, Mapping) and not is_missing(row.get(column)))
         rows += [{column: row[column]} for row in islice(filled, _SAMPLE_ROWS)]
-    found = of_one(Table(rows, {}))
-    known = how.judgements
-    known_fields = {field.partition(".")[0] for field in (*known.columns, *how.columns)}
-    columns = {field: column for field, column in found.columns.items() if field.partition(".")[0] not in known_fields}
+    late = of_one(Table(rows, {}))
+    early = how.judgements
+    taken_fields = {field.partition(".")[0] for field in (*early.columns, *how.columns)}
+    columns = {field: column for field, column in late.columns.items() if field.partition(".")[0] not in taken_fields}
     if not columns:
         return None
-    about = listed(filter(None, (known.about, found.about)), " ")
-    return replace(how, judgements=Judgements({**known.columns, **columns}, {**found.scales, **known.scales}, about))
+    about = listed(filter(None, (early.about, late.about)), " ")
+    return replace(how, judgements=Judgements({**early.columns, **columns}, {**late.scales, **early.scales}, about))
 
 
 def find_unread_labels(how: Reading, row: Any) -> set[str]:
@@ -59,25 +59,29 @@ def find_unread_labels(how: Reading, row: Any) -> set[str]:
 def report_unread_labels(
     account: Account, how: Reading, rows: Sequence[Mapping[str, Any]], in_messages: Counter[str]
 ) -> Account:
-    """Add lines about unread labels to the account: those in messages, those in nested columns, and those that legacy runs ignore."""
+    """Add notices about unread labels: those in messages, those in nested columns, and those that legacy runs ignore."""
     lines = list[str]()
     asked = {getattr(line, "column", None) for line in account.questions}
     unused = [column for column in (*account.unused, "meta") if column not in asked and column not in account.used]
     values = {path: value for row in rows for path, value in _iter_unused_feedback(row, unused)}
     names = sorted(in_messages)
     takes_option = bool(rows) and how.format.name != "preftune" and _has_single_responses(how, rows)
+    user_columns = how.columns if how.given else {}
     for path, value in values.items():
-        field = _guess_field(path, value) if takes_option and "." in path else None
+        field = None
+        if takes_option and "." in path:
+            field = _guess_field(path, value)
         if field is None or field in how.judgements.columns:
             names.append(path)
         else:
-            lines.append(Question(path, field, {**(how.columns if how.given else {}), field: path}))
+            lines.append(Question(path, field, {**user_columns, field: path}))
     if names and how.format.name != "preftune":
         lines.append(t("These look like labels or ratings, and are not used: {names}.", ", ".join(names)))
     if how.is_legacy and any(how.records(row) != replace(how, revision=how.revision + 1).records(row) for row in rows):
         lines.append(
             t(
-                "This run reads its data as the release that started it, which misread some rows. restart=true reads it anew."
+                "This run reads its data as the release that started it, which misread some rows. "
+                "restart=true reads it anew."
             )
         )
     return account + Account(questions=tuple(lines))
@@ -86,9 +90,8 @@ def report_unread_labels(
 def _iter_unused_feedback(row: Mapping[str, Any], unused: Sequence[str]) -> Iterator[tuple[str, Any]]:
     columns = {column: row[column] for column in unused if column in row and not are_turns(row[column])}
     for path, value in iter_feedback_fields(columns):
-        if (
-            not isinstance(value, str) or is_truth(value) or number_or_none(value) is not None
-        ):  # other text is a comment
+        is_comment = isinstance(value, str) and not is_truth(value) and number_or_none(value) is None
+        if not is_comment:
             yield path, value
 
 
@@ -97,7 +100,7 @@ def _has_single_responses(how: Reading, rows: Sequence[Mapping[str, Any]]) -> bo
 
 
 def _guess_field(path: str, value: Any) -> str | None:
-    """Whether a nested value can be named as `label` or as `score`."""
+    """Return the field, `label` or `score`, to which a nested value can be mapped."""
     if number_or_none(value) is not None and path.lower().endswith(("rating", "score", "reward", "stars")):
         return "score"
     return "label" if is_truth(value) else None

@@ -1,6 +1,7 @@
-"""Write records in the formats of other tools, and report what these cannot hold.
+"""Dataset conversion: write records as TRL, ShareGPT, Alpaca, HH and other formats, and report what these cannot hold.
 
-Every row is read back first. Records whose prompt or responses would change are left out, and all other lost fields are counted.
+Every row is read back first. Records whose prompt or responses would change are left out, and all other lost fields
+are counted.
 """
 
 from __future__ import annotations
@@ -39,25 +40,30 @@ def _dicts(turns: Sequence[Message]) -> list[dict[str, Any]]:
 
 
 def _facts(example: Example) -> dict[str, Any]:
-    """What every format may have beside the conversation; for a pair also `score_chosen`, `score_rejected` and TRL's `margin`."""
-    facts: dict[str, Any] = {
+    """Return the metadata columns of any format; for a pair also `score_chosen`, `score_rejected` and TRL's `margin`."""
+    columns: dict[str, Any] = {
         "source": example.source,
         "annotator": example.annotator,
         "tools": list(example.tools) or None,
     }
     if len(example.responses) == 2:
-        scores = (response.score if isinstance(response.score, int | float) else None for response in example.responses)
-        facts |= dict(zip(("score_chosen", "score_rejected"), scores, strict=True))
-        facts["margin"] = example.comparisons[0].strength if len(example.comparisons) == 1 else None
-    return {name: value for name, value in facts.items() if value is not None}
+        for name, response in zip(("score_chosen", "score_rejected"), example.responses, strict=True):
+            if isinstance(response.score, int | float):
+                columns[name] = response.score
+        if len(example.comparisons) == 1:
+            columns["margin"] = example.comparisons[0].strength
+    return {name: value for name, value in columns.items() if value is not None}
 
 
-def _answers(example: Example, write: Callable[[Response], Any], alone: str, label: str) -> dict[str, Any]:
-    """The responses as `write` has them: `chosen` and `rejected`, or the only one in the column `alone`, with its `label`."""
+def _answers(example: Example, render: Callable[[Response], Any], column: str, label_column: str) -> dict[str, Any]:
+    """Render the responses as `chosen` and `rejected`, or the only one in `column` with its label, and add metadata."""
     first, *others = example.responses
     if others:
-        return {"chosen": write(first), "rejected": write(others[0])} | _facts(example)
-    return {alone: write(first)} | ({} if first.label is None else {label: first.label}) | _facts(example)
+        return {"chosen": render(first), "rejected": render(others[0])} | _facts(example)
+    row = {column: render(first)}
+    if first.label is not None:
+        row[label_column] = first.label
+    return row | _facts(example)
 
 
 def _turns(example: Example) -> tuple[Message, ...]:
@@ -67,20 +73,28 @@ def _turns(example: Example) -> tuple[Message, ...]:
 
 
 def trl(example: Example) -> dict[str, Any]:
-    """TRL's formats with explicit prompt: pairs, completions, or with a label unpaired. Strings for a plain prompt, else messages."""
+    """Convert to TRL's preference, completion or unpaired format: strings for a plain prompt, otherwise messages."""
     if isinstance(example.prompt, str):
         return {"prompt": example.prompt} | _answers(example, lambda response: response.text, "completion", "label")
-    write = lambda response: _dicts([Message("assistant", response.text, response.extra)])
-    return {"prompt": _dicts(example.prompt)} | _answers(example, write, "completion", "label")
+    return {"prompt": _dicts(example.prompt)} | _answers(example, _to_assistant_messages, "completion", "label")
+
+
+def _to_assistant_messages(response: Response) -> list[dict[str, Any]]:
+    return _dicts([Message("assistant", response.text, response.extra)])
 
 
 def _exchanges(example: Example, name: str, *, system: bool) -> tuple[str, list[str], list[str]]:
-    """(system text, user turns, assistant turns) of a prompt. Raises Inexpressible unless the turns alternate and end with the user."""
-    turns = _turns(example)
-    opening = turns[0].content if turns and turns[0].role == "system" else ""
+    """Split a prompt into (system text, user turns, assistant turns).
+
+    Raises Inexpressible unless the turns alternate and end with the user.
+    """
+    rest = _turns(example)
+    opening = ""
+    if rest and rest[0].role == "system":
+        opening = rest[0].content
+        rest = rest[1:]
     if opening and not system:
         raise Inexpressible(t("with a system turn, which {name} does not have", name))
-    rest = turns[1:] if turns and turns[0].role == "system" else turns
     expected = ["user" if index % 2 == 0 else "assistant" for index in range(len(rest))]
     if [turn.role for turn in rest] != expected or len(rest) % 2 == 0:
         raise Inexpressible(t("whose turns are not user, assistant, ..., user, as {name} needs", name))
@@ -88,7 +102,7 @@ def _exchanges(example: Example, name: str, *, system: bool) -> tuple[str, list[
 
 
 def paddlenlp(example: Example) -> dict[str, Any]:
-    """PaddleNLP: pairs have src, tgt, response (chosen first) and sort [1, 0]. For SFT the response is the last tgt.
+    """Convert to PaddleNLP: pairs have src, tgt, response (chosen first) and sort [1, 0]; SFT appends to tgt.
 
     A labelled response is written as for KTO: alone in `response`, with sort [1] or [0].
     """
@@ -105,26 +119,30 @@ _SHAREGPT = {"system": "system", "user": "human", "assistant": "gpt", "tool": "o
 
 
 def _turn(turn: Message) -> dict[str, Any]:
-    marks = {"loss": False} if turn.extra.get("weight") == 0 else {}
-    return {"from": _SHAREGPT[turn.role], "value": turn.content, **marks}
+    written: dict[str, Any] = {"from": _SHAREGPT[turn.role], "value": turn.content}
+    if turn.extra.get("weight") == 0:
+        written["loss"] = False
+    return written
 
 
 def sharegpt(example: Example) -> dict[str, Any]:
-    """ShareGPT as in LLaMA-Factory: pairs have the turns chosen and rejected, a label is `kto_tag`."""
+    """Convert to ShareGPT as in LLaMA-Factory: pairs have the turns chosen and rejected, and a label is `kto_tag`."""
     row = _answers(example, lambda response: _turn(Message("assistant", response.text)), "last", "kto_tag")
-    last = [row.pop("last")] if "last" in row else []
-    return {"conversations": [*map(_turn, _turns(example)), *last]} | row
+    turns = [*map(_turn, _turns(example))]
+    if "last" in row:
+        turns.append(row.pop("last"))
+    return {"conversations": turns} | row
 
 
 def alpaca(example: Example) -> dict[str, Any]:
-    """Alpaca with chosen and rejected, or output and a label as LLaMA-Factory's kto_tag. The last user turn is the instruction."""
+    """Convert to Alpaca: chosen and rejected, or output and LLaMA-Factory's `kto_tag`. The last user turn is the instruction."""
     system, users, replies = _exchanges(example, "Alpaca", system=True)
     history = [list(turns) for turns in zip(users, replies)]
-    prompt = (
-        {"instruction": users[-1], "input": ""}
-        | ({"system": system} if system else {})
-        | ({"history": history} if history else {})
-    )
+    prompt: dict[str, Any] = {"instruction": users[-1], "input": ""}
+    if system:
+        prompt["system"] = system
+    if history:
+        prompt["history"] = history
     return prompt | _answers(example, lambda response: response.text, "output", "kto_tag")
 
 
@@ -138,7 +156,7 @@ def _transcript(turns: Sequence[Message]) -> str:
 
 
 def hh(example: Example) -> dict[str, Any]:
-    """Anthropic HH: whole transcripts."""
+    """Convert to Anthropic HH transcripts."""
     return _answers(
         example,
         lambda response: _transcript((*_turns(example), Message("assistant", response.text))),
@@ -148,7 +166,7 @@ def hh(example: Example) -> dict[str, Any]:
 
 
 def kwise(example: Example) -> dict[str, Any]:
-    """RRHF and KnowPAT: K responses with scores. The prompt is a string, or an HH transcript for turns."""
+    """Convert to RRHF and KnowPAT: K responses with scores. The prompt is a string, or an HH transcript for turns."""
     scores = [response.score for response in example.responses]
     if not all(isinstance(score, (int, float)) for score in scores):
         raise Inexpressible("without one score for every response")
@@ -157,9 +175,8 @@ def kwise(example: Example) -> dict[str, Any]:
         return {"prompt": example.prompt, "responses": texts, "scores": scores} | _facts(example)
     # readers remove one space after the marker "Assistant:"
     texts = [f" {text}" if text.startswith(" ") else text for text in texts]
-    return {"query": _transcript(example.prompt) + "\n\nAssistant:", "responses": texts, "scores": scores} | _facts(
-        example
-    )
+    query = _transcript(example.prompt) + "\n\nAssistant:"
+    return {"query": query, "responses": texts, "scores": scores} | _facts(example)
 
 
 # --- records to a file -------------------------------------------------------------------------------------------------------------------
@@ -172,7 +189,7 @@ _BARE = Response("")
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """Number of rows and of the records in them, the records left out by reason, and the number of rows that lost each field."""
+    """The result of `write`: counts of rows, of their records, of records left out by reason, and of lost fields."""
 
     path: str
     format: str
@@ -181,10 +198,10 @@ class Written:
     left_out: dict[str, int]
     lost: dict[str, int]
     notices: tuple[str, ...] = ()
-    """Lines about how the records became rows."""
+    """Notices about how the records became rows."""
 
     def losses(self) -> list[str]:
-        """A line for each reason why records were left out, and for each field that was lost."""
+        """Return a line for each reason why records were left out, and for each field that was lost."""
         left_out = [t("  left out: {n:,} {why}", count, t(why)) for why, count in self.left_out.items()]
         return left_out + [
             t("  lost in {format}: {what} ({n:,} rows)", self.format, t(what), count)
@@ -194,7 +211,7 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The function that makes a row, and from what: whole records, pairs, or pairs and single responses.
+    """An output format: the function that makes a row, and what it takes (whole records, pairs, or also single responses).
 
     Formats that are not `plain` have no plain-string prompts: these become one user turn.
     """
@@ -221,9 +238,9 @@ def write(
 ) -> Written:
     """Write records to `path` (.jsonl, .json, either with .gz) as rows of `format`, a key of TARGETS.
 
-    Formats with pairs get a row for every pair without a tie: K(K-1)/2 for K ranked responses, also if these are scored rows with the same
-    prompt. With `unpaired`, or if no record has such a pair, each row has one response, with its label if there is one.
-    The file is written completely or not at all.
+    Pairwise formats get a row for every pair without a tie: K(K-1)/2 for K ranked responses, also if these are scored
+    rows with the same prompt. With `unpaired`, or if no record has such a pair, each row has one response, with its
+    label if there is one. The file is written atomically.
     Raises UserError for an unknown format or file ending, if nothing can be written, and if the disk fails.
     """
     if format not in TARGETS:
@@ -234,7 +251,9 @@ def write(
         )
     out = writable(path)
     examples = list(examples)
-    grouped = None if unpaired or format == "preftune" else group_scored_rows(examples)
+    grouped = None
+    if not unpaired and format != "preftune":
+        grouped = group_scored_rows(examples)
     notices = [about_joined(examples, grouped)] if grouped else []
     # readers compute these ids again
     records = [
@@ -243,13 +262,14 @@ def write(
     job = _Conversion(format, TARGETS[format], records, unpaired)
     rows = [row for record in records for row in job.rows(record)]
     if not rows:
-        why = listed((t("{n} {reason}", n, t(reason)) for reason, n in job.left_out.items()), "; ") or t(
-            "there are no records"
-        )
+        reasons = (t("{n} {reason}", n, t(reason)) for reason, n in job.left_out.items())
+        why = listed(reasons, "; ") or t("there are no records")
         raise UserError(
             t("nothing can be written as {format}: {why}", format, why), where=str(path), fix="Choose another format"
         )
-    _save(rows if format == "preftune" else _same_columns(rows), out)
+    if format != "preftune":
+        rows = _same_columns(rows)
+    _save(rows, out)
     return Written(
         str(path), format, len(rows), job.examples, dict(job.left_out), dict(+job.lost), (*notices, *job.notices())
     )
@@ -267,7 +287,8 @@ class _Conversion:
     """The conversion of all records to one format, with counts of what was left out or lost."""
 
     def __init__(self, format: str, target: Target, records: Sequence[Example], unpaired: bool) -> None:
-        self.format, self.target = format, target
+        self.format = format
+        self.target = target
         self.left_out: Counter[str] = Counter()
         self.lost: Counter[str] = Counter()
         self.examples = 0
@@ -282,7 +303,7 @@ class _Conversion:
         self.unpaired_labels = 0
 
     def notices(self) -> list[str]:
-        """Lines about labels and scores that the written rows do not use."""
+        """Return notices about labels and scores that the written rows do not use."""
         lines = list[str]()
         if self.unpaired_labels and self.target.takes == "all":
             text = (
@@ -299,13 +320,18 @@ class _Conversion:
 
     def rows(self, record: Example) -> list[dict[str, Any]]:
         """The rows of one record; none if the format cannot hold it."""
-        rows = [row for part in self._parts(record) if (row := self._row(part)) is not None]
-        self.examples += bool(rows)
-        if rows and self.imitated and (score := single_score(record)) is not None:
-            self.imitated_scores.add(score)
+        rows = [row for row in map(self._row, self._parts(record)) if row is not None]
+        if not rows:
+            return rows
+        self.examples += 1
+        if self.imitated:
+            score = single_score(record)
+            if score is not None:
+                self.imitated_scores.add(score)
         return rows
 
     def _parts(self, record: Example) -> list[Example]:
+        """Split a record into the pairs or single responses that become rows, and count what is left out."""
         target = self.target
         if not record.prompt:
             self.left_out["without a prompt"] += 1
@@ -338,12 +364,15 @@ class _Conversion:
 
     def _row(self, part: Example) -> dict[str, Any] | None:
         """The row, if reading it gives the same prompt and responses."""
-        part = part if self.format == "preftune" else _without(part, FACTS)
-        images = () if self.format == "preftune" else images_in(part.prompt)
+        images: tuple[str, ...] = ()
+        if self.format != "preftune":
+            part = _without(part, FACTS)
+            images = images_in(part.prompt)
         try:
-            row = self.target.row(_without(part, IMAGES) if images else part) | (
-                {"images": list(images)} if images else {}
-            )
+            if images:
+                row = self.target.row(_without(part, IMAGES)) | {"images": list(images)}
+            else:
+                row = self.target.row(part)
             json.dumps(row, allow_nan=False)
         except Inexpressible as error:
             self.left_out[str(error)] += 1
@@ -357,35 +386,42 @@ class _Conversion:
         if isinstance(back, Dropped):
             self.left_out[t("that could not be read back ({reason})", back.reason)] += 1
             return None
-        texts = lambda example: [(response.text, response.extra) for response in example.responses]
-        if back.prompt != part.prompt or texts(back) != texts(part):
+        if back.prompt != part.prompt or _response_contents(back) != _response_contents(part):
             self.left_out["whose text would change"] += 1
             return None
         self.lost.update(_differences(part, back))
         return row
 
 
+def _response_contents(example: Example) -> list[tuple[str, Any]]:
+    return [(response.text, response.extra) for response in example.responses]
+
+
 def _without(part: Example, name: str) -> Example:
-    """The record without this in the `extra` of its turns: images have a column of their own, and other tools know no sources of facts."""
+    """Remove a key from the `extra` of all turns. Images have a separate column; other tools have no retrieval sources."""
     if isinstance(part.prompt, str) or all(name not in turn.extra for turn in part.prompt):
         return part
-    less = lambda turn: {key: value for key, value in turn.extra.items() if key != name}
-    return replace(part, prompt=tuple(replace(turn, extra=less(turn)) for turn in part.prompt))
+    turns = []
+    for turn in part.prompt:
+        extra = {key: value for key, value in turn.extra.items() if key != name}
+        turns.append(replace(turn, extra=extra))
+    return replace(part, prompt=tuple(turns))
 
 
 def _pairs(record: Example) -> list[Example]:
+    """Return one record for each (better, worse) pair, with the comparisons of these two responses."""
     parts = []
     for better, worse in strict_pairs(record):
-        judged = [said for said in record.comparisons if {said.first, said.second} == {better, worse}]
-        flat = [
-            replace(said, first=0, second=1, outcome=said.outcome if said.first == better else 1 - said.outcome)
-            for said in judged
-        ]
+        comparisons = []
+        for comparison in record.comparisons:
+            if {comparison.first, comparison.second} != {better, worse}:
+                continue
+            outcome = comparison.outcome if comparison.first == better else 1 - comparison.outcome
+            oriented = replace(comparison, first=0, second=1, outcome=outcome)
+            if oriented != Comparison(0, 1):  # the order of the pair already says that the first is better
+                comparisons.append(oriented)
         responses = replace(record.responses[better], rank=1), replace(record.responses[worse], rank=2)
-        # the order of the pair already says that the first is better
-        parts.append(
-            replace(record, responses=responses, comparisons=tuple(said for said in flat if said != Comparison(0, 1)))
-        )
+        parts.append(replace(record, responses=responses, comparisons=tuple(comparisons)))
     return parts
 
 
@@ -396,8 +432,8 @@ def _singles(record: Example, labelled: bool) -> list[Example]:
 
 
 def _differences(part: Example, back: Example) -> set[str]:
-    """Names of the fields that are lost when the row is read back."""
-    lost = {name for name in _FIELDS if (value := getattr(part, name)) and getattr(back, name) != value}
+    """Return the names of the fields that are lost when the row is read back."""
+    lost = {name for name in _FIELDS if getattr(part, name) and getattr(back, name) != getattr(part, name)}
     for before, after in zip(part.responses, back.responses):
         lost |= {
             name
@@ -408,15 +444,17 @@ def _differences(part: Example, back: Example) -> set[str]:
 
 
 def _same_columns(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """All rows with the same columns, null if missing: readers such as `datasets` need one schema."""
+    """Give all rows the same columns, null if missing: readers such as `datasets` need one schema."""
     columns = dict.fromkeys(name for row in rows for name in row)
     return [{name: row.get(name) for name in columns} for row in rows]
 
 
 def _save(rows: Sequence[dict[str, Any]], out: Path) -> None:
     lines = [json.dumps(row, ensure_ascii=False, allow_nan=False) for row in rows]
-    array = out.name.lower().removesuffix(".gz").endswith(".json")
-    text = "[\n" + ",\n".join(lines) + "\n]\n" if array else "\n".join(lines) + "\n"
+    if out.name.lower().removesuffix(".gz").endswith(".json"):
+        text = "[\n" + ",\n".join(lines) + "\n]\n"
+    else:
+        text = "\n".join(lines) + "\n"
     data = text.encode("utf-8")
     if out.name.lower().endswith(".gz"):
         data = gzip.compress(data, mtime=0)

@@ -1,1 +1,1 @@
-"""How people's tables are read: what each column is, decided once, in one `TableReading`."""
+"""Schema inference for spreadsheets and CSV files: what each column is, decided once in a `TableReading`."""

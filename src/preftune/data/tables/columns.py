@@ -1,4 +1,4 @@
-"""The columns of a table: their names and what is in them."""
+"""The columns of a table: heuristics on their names and cells, and the user's column mapping (`--columns`)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from preftune.errors import UserError
 from preftune.language import t
 
 Columns = Mapping[str, str]
-"""Field of a record to column of the file. `a.b` and `a.0` name a value inside of column `a`."""
+"""Maps the fields of a record to the columns of a file. `a.b` and `a.0` name a value inside column `a`."""
 PROMPTS = frozenset({"prompt", "question", "instruction"})
 _WORD = re.compile(r"[^\W\d_]{2}|[^\W\d_\x00-\u2fff]")
 _ENDS = tuple(".!?。！？")
@@ -36,7 +36,7 @@ _ADDRESS = re.compile(r"https?://|[\d.,:/ -]+$")
 
 
 class Table:
-    """The columns that are not decided yet, with their names and cells."""
+    """The flat columns of a table with their parsed names and cells, and the fields assigned to them so far."""
 
     def __init__(self, rows: Sequence[Mapping[str, Any]], named: Columns) -> None:
         nested = {
@@ -47,7 +47,9 @@ class Table:
         }
         self.count = len(rows)
         names = [name for name in dict.fromkeys(name for row in rows for name in row) if name not in nested]
-        self.cells = {name: [row[name] for row in rows if not is_missing(row.get(name))] for name in names}
+        self.cells: dict[str, list[Any]] = {}
+        for name in names:
+            self.cells[name] = [row[name] for row in rows if not is_missing(row.get(name))]
         self.names = {name: read_name(name) for name in names}
         self.rows = rows
         self.fields = dict(named)
@@ -63,7 +65,13 @@ class Table:
         return next((column for field, column in self.fields.items() if field in PROMPTS), "")
 
     def take(self, columns: Columns) -> None:
+        """Assign columns to the fields that have none yet."""
         self.fields |= {field: column for field, column in columns.items() if field not in self.fields}
+
+    def take_first(self, field: str, candidates: Sequence[str]) -> None:
+        """Assign the first of the candidate columns to the field, if there are any."""
+        if candidates:
+            self.take({field: candidates[0]})
 
     def has_texts(self, column: str) -> bool:
         """Whether the cells are more than numbers, dates and marks such as `x` and `yes`."""
@@ -72,49 +80,49 @@ class Table:
         )
 
     def may_be_texts(self, column: str) -> bool:
-        """Whether the cells can be texts, also of one letter."""
-        is_text = lambda value: isinstance(value, str | list) and not is_truth(value) and number_or_none(value) is None
-        return not self.cells[column] or any(map(is_text, self.cells[column]))
+        """Return whether the cells can be texts, even of one letter."""
+        return not self.cells[column] or any(map(_may_be_text, self.cells[column]))
 
     def most(self, column: str, fits: Callable[[Any], object]) -> bool:
-        """Whether most of the cells are so."""
+        """Return whether more than half of the cells satisfy `fits`."""
         return 2 * sum(bool(fits(cell)) for cell in self.cells[column]) > len(self.cells[column])
 
     def has_pictures(self, column: str) -> bool:
-        """Whether people see pictures in the cells."""
+        """Return whether most cells are images of a feedback project."""
         return self.most(column, is_picture)
 
     def names_pictures(self, column: str) -> bool:
-        """Whether the cells are pictures, also such as nobody can see here."""
+        """Return whether most cells name image files, including ones that are not available here."""
         return self.most(column, lambda cell: PICTURE_FILE.fullmatch(str(cell).strip()))
 
     def differ(self, column: str) -> bool:
-        """Whether the cells are no few categories."""
+        """Return whether the cells are mostly distinct, as opposed to a few categories."""
         return 2 * len({str(value) for value in self.cells[column]}) >= len(self.cells[column])
 
     def has_sentences(self, column: str) -> bool:
-        """Whether the cells are rather sentences than names or a few categories. Templates are sentences that come again and again."""
+        """Return whether the cells are sentences rather than names or categories. Repeated template sentences count."""
         texts = [str(value).strip() for value in self.cells[column]]
-        wide = sum(len(text) + 2 * sum(character > "\u2e80" for character in text) for text in texts) >= 12 * len(texts)
-        ended, different = sum(text.endswith(_ENDS) for text in texts), len(set(texts))
-        differ = 2 * different > len(texts) or (different > 1 and 2 * ended > len(texts))
-        return wide and differ and self.has_texts(column) and not all(map(_ADDRESS.match, texts))
+        are_long = sum(map(_weighted_length, texts)) >= 12 * len(texts)
+        punctuated = sum(text.endswith(_ENDS) for text in texts)
+        distinct = len(set(texts))
+        are_varied = 2 * distinct > len(texts) or (distinct > 1 and 2 * punctuated > len(texts))
+        return are_long and are_varied and self.has_texts(column) and not all(map(_ADDRESS.match, texts))
 
     def is_full_of_texts(self, column: str) -> bool:
         """Whether most rows have a sentence in it."""
         return 2 * len(self.cells[column]) > self.count and self.has_sentences(column)
 
     def names_columns(self, column: str) -> bool:
-        """Whether each cell is the name of a column or says that none is better, as where people say which model was."""
-        said = {plain_name(str(value)) for value in self.cells[column]} - cell_words("tie")
-        return bool(said) and said <= {*map(plain_name, self.names)}
+        """Return whether each cell is a column name or a tie, as when annotators name the better model."""
+        names = {plain_name(str(value)) for value in self.cells[column]} - cell_words("tie")
+        return bool(names) and names <= {*map(plain_name, self.names)}
 
     def has_names(self, column: str) -> bool:
-        """Whether the cells are rather names of people than what they said."""
+        """Return whether the cells are names of people rather than their messages."""
         return self.most(column, lambda cell: _PERSON.fullmatch(str(cell).strip()))
 
     def is_of_prompt(self, column: str) -> bool:
-        """Whether a judgement is of something else than the response: `question quality`, or the stars that a customer's review has."""
+        """Return whether an annotation is not about the response: `question quality`, or the stars of a review."""
         name = self.names[column]
         return name.says("elsewhere") or (read_name(self.prompt).says("review") and not name.says("response"))
 
@@ -134,14 +142,26 @@ class Table:
         return self.most(column, lambda cell: str(cell).rstrip().endswith(("?", "？")))
 
 
+def _may_be_text(value: Any) -> bool:
+    return isinstance(value, str | list) and not is_truth(value) and number_or_none(value) is None
+
+
+def _weighted_length(text: str) -> int:
+    """Return the length of a text, counting each CJK character as three."""
+    return len(text) + 2 * sum(character > "\u2e80" for character in text)
+
+
 def value_at(row: Any, column: str) -> Any:
-    """The value of a column, or inside of one (`a.b`, `a.0`), also where text writes it as JSON. Raises KeyError."""
-    row = structure(row) if isinstance(row, str) else row
+    """Return the value of a column or a path inside one (`a.b`, `a.0`), also through JSON text. Raises KeyError."""
+    if isinstance(row, str):
+        row = structure(row)
     if isinstance(row, Mapping) and column in row:
         return row[column]
     name, _, rest = column.partition(".")
-    inner = row[int(name)] if isinstance(row, list) and name.isdigit() and int(name) < len(row) else None
-    if isinstance(row, Mapping) and rest:
+    inner = None
+    if isinstance(row, list) and name.isdigit() and int(name) < len(row):
+        inner = row[int(name)]
+    elif isinstance(row, Mapping) and rest:
         inner = row.get(name)
     if inner is None:
         raise KeyError(column)
@@ -149,41 +169,52 @@ def value_at(row: Any, column: str) -> Any:
 
 
 def renamed(row: Any, columns: Columns, *, given: bool = False) -> Any:
-    """The row with renamed columns; all others keep their names. With `given` a column `system` counts only if it is named."""
+    """Rename a row's columns to fields, keeping the others. With `given`, a `system` column counts only if it is mapped."""
     if not isinstance(row, Mapping):
         return row
     try:
         named = {field: value_at(row, column) for field, column in columns.items()}
     except KeyError as error:
         return RowError("missing_field", error.args[0])
-    used = {column.partition(".")[0] if column not in row else column for column in columns.values()}
-    unused = used | ({"system", "system_prompt"} if given else set())
-    return {name: value for name, value in row.items() if name not in unused} | named
+    dropped = {column if column in row else column.partition(".")[0] for column in columns.values()}
+    if given:
+        dropped |= {"system", "system_prompt"}
+    return {name: value for name, value in row.items() if name not in dropped} | named
 
 
 def as_typed(columns: Columns, rows: Sequence[Any]) -> Columns:
-    """The mapping with the columns' names as the file has them: people type `customer question` for `Customer Question `.
+    """Respell the mapping's columns as in the file: users type `customer question` for `Customer Question `.
 
-    They may add notes of their own: `Preference (1 = a, 5 = b)`.
+    They may also add notes: `Preference (1 = a, 5 = b)`.
     """
-    there = list(dict.fromkeys(name for row in rows if isinstance(row, Mapping) for name in row))
-    spellings = (str, plain_name, lambda name: plain_name(without_notes(name)))
-    same = lambda column: (name for spelled in spellings for name in there if spelled(name) == spelled(column))
-    return {field: next(same(column), column) for field, column in columns.items()}
+    names = list(dict.fromkeys(name for row in rows if isinstance(row, Mapping) for name in row))
+    return {field: _match_column(column, names) for field, column in columns.items()}
+
+
+def _match_column(column: str, names: Sequence[str]) -> str:
+    """Return the name that equals `column` under the strictest possible normalisation; else `column` itself."""
+    normalisations: tuple[Callable[[str], str], ...] = (str, plain_name, lambda name: plain_name(without_notes(name)))
+    for normalise in normalisations:
+        for name in names:
+            if normalise(name) == normalise(column):
+                return name
+    return column
 
 
 def as_option(columns: Columns) -> str:
-    """The mapping as people type it, for every command: `--columns '{prompt: question}'`."""
+    """Format the mapping as a command-line option: `--columns '{prompt: question}'`."""
     plain = re.compile(r"[^\s\W][\w .-]*(?<! )|COLUMN")
-    quoted = {
-        field: column if plain.fullmatch(column) else json.dumps(column, ensure_ascii=False)
-        for field, column in columns.items()
-    }
-    return f"--columns {shlex.quote('{' + ', '.join(f'{field}: {column}' for field, column in quoted.items()) + '}')}"
+    entries = []
+    for field, column in columns.items():
+        if not plain.fullmatch(column):
+            column = json.dumps(column, ensure_ascii=False)
+        entries.append(f"{field}: {column}")
+    mapping = "{" + ", ".join(entries) + "}"
+    return f"--columns {shlex.quote(mapping)}"
 
 
 def parse(text: str | None) -> Columns | None:
-    """The mapping in an option such as `{prompt: question, completion: reply}`; the braces may be left out. Raises UserError."""
+    """Parse a mapping such as `{prompt: question, completion: reply}`; the braces are optional. Raises UserError."""
     if text is None:
         return None
     inner = text.strip().removeprefix("{").removesuffix("}")

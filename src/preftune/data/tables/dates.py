@@ -1,4 +1,4 @@
-"""Dates and times as people and programs write them. Whether the day or the month comes first is decided for a whole column."""
+"""Date and time parsing. Whether the day or the month comes first is decided for a whole column."""
 
 from __future__ import annotations
 
@@ -26,12 +26,11 @@ class Dates(NamedTuple):
     day_first: bool | None = None
 
     def read(self, cell: Any) -> float | None:
-        """Seconds since 1970; None for what is no time, or has two meanings."""
+        """Return the Unix time in seconds; None if the cell is not a time or is ambiguous."""
+        number = number_or_none(cell)
+        if number is not None:
+            return _number_to_seconds(number)
         text = " ".join(unicodedata.normalize("NFKC", str(cell)).split())
-        if (number := number_or_none(cell)) is not None:
-            if 2e4 < number < 8e4 and number % 1:  # days, as Excel counts them
-                return (number - 25569) * 86400
-            return number if 1e8 < number < 1e10 else number / 1000 if 1e11 < number < 1e13 else None  # in milliseconds
         numbers = _NUMBERS.search(text)
         if numbers and self.day_first is None and numbers[1] != numbers[3]:
             return None
@@ -42,43 +41,66 @@ class Dates(NamedTuple):
             moment = _parsed(text, day_first=bool(numbers and self.day_first))
         if moment is None or moment.year == _WITHOUT_YEAR.year:
             return None
-        return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
+        if not moment.tzinfo:
+            moment = moment.replace(tzinfo=UTC)
+        return moment.timestamp()
+
+
+def _number_to_seconds(number: float) -> float | None:
+    """Return the Unix time that a number most likely means, judging by its magnitude."""
+    if 2e4 < number < 8e4 and number % 1:  # days, as Excel counts them
+        return (number - 25569) * 86400
+    if 1e8 < number < 1e10:
+        return number
+    if 1e11 < number < 1e13:  # milliseconds
+        return number / 1000
+    return None
 
 
 def dates_in(cells: Iterable[Any]) -> Dates:
-    """How the cells of a column write their times: 30.03.2025 beside 02.04.2025 shows that the day comes first."""
-    numbers = [match for cell in cells if (match := _NUMBERS.search(unicodedata.normalize("NFKC", str(cell))))]
-    day, month = any(int(match[1]) > 12 for match in numbers), any(int(match[3]) > 12 for match in numbers)
-    if day != month:
-        return Dates(day)
-    return Dates(True if not day and numbers and all(match[2] == "." for match in numbers) else None)
+    """Detect the date format of a column: 30.03.2025 next to 02.04.2025 shows that the day comes first."""
+    searches = (_NUMBERS.search(unicodedata.normalize("NFKC", str(cell))) for cell in cells)
+    matches = [match for match in searches if match]
+    first_is_day = any(int(match[1]) > 12 for match in matches)
+    second_is_day = any(int(match[3]) > 12 for match in matches)
+    if first_is_day != second_is_day:
+        return Dates(first_is_day)
+    if not first_is_day and matches and all(match[2] == "." for match in matches):
+        return Dates(True)
+    return Dates(None)
 
 
 def time_of(value: Any) -> float | None:
-    """Seconds since 1970 of a single time; None for what is none, or has two meanings."""
+    """Return the Unix time of a single value; None if it is not a time or is ambiguous."""
     return dates_in([value]).read(value)
 
 
 class UnclearTime(ValueError):
-    """A text that is no time, or one with two meanings."""
+    """A text that is not a time, or with `two_ways` an ambiguous one."""
 
     def __init__(self, text: str, *, two_ways: bool) -> None:
         super().__init__(text)
-        self.text, self.two_ways = text, two_ways
+        self.text = text
+        self.two_ways = two_ways
 
 
 def order_of(times: Sequence[Any], dates: Dates) -> list[int]:
-    """The places of the times from the first to the last. Raises UnclearTime, for 5/6/2024 only if the order hangs on its meaning.
+    """Return the indices that sort the times. Raises UnclearTime, for 5/6/2024 only if its meaning affects the order.
 
-    Equal times are in the order of the file, or in the reverse one if the newest come first.
+    Equal times keep the order of the file, or the reverse order if the newest come first.
     """
+    candidates = [dates]
+    if dates.day_first is None:
+        candidates = [Dates(False), Dates(True)]
     orders = []
-    for known in (dates,) if dates.day_first is not None else (Dates(False), Dates(True)):
-        moments = [known.read(time) for time in times]
+    for candidate in candidates:
+        moments = [candidate.read(time) for time in times]
         if None in moments:
             raise UnclearTime(str(times[moments.index(None)]), two_ways=False)
-        newest_first = moments[0] > moments[-1]  # type: ignore[operator]
-        orders.append(sorted(range(len(moments)), key=lambda n: (moments[n], -n if newest_first else n)))
+        indices = list(range(len(moments)))
+        if moments[0] > moments[-1]:  # type: ignore[operator]
+            indices.reverse()
+        orders.append(sorted(indices, key=moments.__getitem__))  # type: ignore[arg-type]  # there is no None
     if orders[0] != orders[-1]:
         raise UnclearTime(str(times[0]), two_ways=True)
     return orders[0]
@@ -86,7 +108,7 @@ def order_of(times: Sequence[Any], dates: Dates) -> list[int]:
 
 @cache
 def _parser() -> tuple[parser, re.Pattern[str], re.Pattern[str]]:
-    """Reads dates with the words of the vocabulary, and what says that a time is before or after noon."""
+    """Return a date parser that knows the vocabulary's words, and the patterns for before and after noon."""
     words = words_in_dates()
 
     class _Words(parserinfo):
@@ -101,15 +123,15 @@ def _parser() -> tuple[parser, re.Pattern[str], re.Pattern[str]]:
 
 
 def _parsed(text: str, *, day_first: bool) -> datetime | None:
-    """The moment; that of a text without a year is in the year 1."""
-    known, before_noon, after_noon = _parser()
+    """Parse free-form text as a time. A text without a year is placed in the year 1."""
+    date_parser, before_noon, after_noon = _parser()
     for half, name in ((before_noon, "AM"), (after_noon, "PM")):
         if half.search(text):
             text = f"{half.sub(' ', text)} {name}"
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # an unknown name of a time zone changes no order
         try:
-            moment: datetime = known.parse(text, default=_WITHOUT_YEAR, dayfirst=day_first)
+            moment: datetime = date_parser.parse(text, default=_WITHOUT_YEAR, dayfirst=day_first)
         except (ValueError, OverflowError):
             return None
     return moment

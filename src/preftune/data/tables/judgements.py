@@ -1,9 +1,9 @@
-"""What people said of the responses: the columns with verdicts, scores, ranks and labels."""
+"""Annotation columns: find the columns with verdicts, scores, ranks and labels of the responses."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from dataclasses import field as default
 from itertools import filterfalse, takewhile
@@ -37,20 +37,20 @@ from preftune.data.tables.verdicts import compares, legend, names_a_response
 
 _ATTRIBUTE = "score."
 _ABOUT = {"score": "score", "rank": "rank", "votes": "votes", "winner": "votes", "label": "label", "model": "model"}
-"""What a column says of one of several responses, by the role of its name."""
+"""The field of a per-response column, by the role of its name."""
 _VERDICTS = ("winner", "loser", "response", "text", "model", "label", "")
 _RANKS = range(1, 101)
 _ORDER = ("order", "first_shown", "swapped")
 """Columns that say in which order the responses were shown."""
 _OF_FORMS = re.compile(r"\[([^]]+)\]\s*$")
-"""How Google Forms writes behind a question what each rating is about: `How was the answer? [Accuracy]`."""
+"""The attribute that Google Forms appends to a question: `How was the answer? [Accuracy]`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Judgements:
-    """The columns with judgements: {field: column}. `scales` are those of the scores, and `about` a line for the user about them.
+    """The annotation columns as {field: column}, the `scales` of their scores, and a notice `about` these.
 
-    Without a column for the whole score, those by attribute count: `score.accuracy`, `score.tone`.
+    If there is no column with an overall score, those by attribute count: `score.accuracy`, `score.tone`.
     """
 
     columns: Mapping[str, str] = default(default_factory=dict)
@@ -59,28 +59,33 @@ class Judgements:
 
     @property
     def names(self) -> dict[str, str]:
-        """The columns by what they are, for people."""
+        """The columns by the names shown to users."""
         return {name.removeprefix(_ATTRIBUTE): column for name, column in self.columns.items()}
 
     def added_to(self, row: Any) -> Any:
-        """The row with its judgements as `label`, `score` and `rank`, or why one cannot be read."""
+        """Return the row with its annotations as `label`, `score` and `rank`, or a RowError if one cannot be read."""
         if not self.columns or not isinstance(row, Mapping):
             return row
         try:
-            said = {
-                name: None if is_missing(row.get(column)) else self._read(name, row[column])
-                for name, column in self.columns.items()
-            }
+            values = {name: self._read(name, row.get(column)) for name, column in self.columns.items()}
         except RowError as error:
             return error
-        if (is_bad := said.pop("bad", None)) is not None and said.get("label") is None:
-            said["label"] = not is_bad
-        ratings = {name.removeprefix(_ATTRIBUTE): said.pop(name) for name in [*said] if name.startswith(_ATTRIBUTE)}
-        if known := {name: value for name, value in ratings.items() if value is not None}:
-            said["score"] = known
-        return {**row, **said}
+        is_bad = values.pop("bad", None)
+        if is_bad is not None and values.get("label") is None:
+            values["label"] = not is_bad
+        ratings = {}
+        for name in self.columns:
+            if name.startswith(_ATTRIBUTE):
+                rating = values.pop(name)
+                if rating is not None:
+                    ratings[name.removeprefix(_ATTRIBUTE)] = rating
+        if ratings:
+            values["score"] = ratings
+        return {**row, **values}
 
     def _read(self, name: str, value: Any) -> Any:
+        if is_missing(value):
+            return None
         if name in ("label", "bad"):
             return label(value)
         if name not in self.scales:
@@ -92,155 +97,195 @@ class Judgements:
 
 
 def of_several(table: Table, responses: Mapping[str, str]) -> None:
-    """What people said of several responses, {side: column}."""
+    """Assign the columns that annotate or compare several responses, given as {side: column}."""
     _about_each(table, responses)
     _verdicts(table, responses)
 
 
 def _about_each(table: Table, responses: Mapping[str, str]) -> None:
-    """Columns that say something of one response: `Score A`, `rating of answer 2`, `GPT-4 rating`."""
-    bare = lambda words: frozenset(word for word in words if meanings(word).isdisjoint({"response", "text"}))
-    called = {bare(read_name(column).words): side for side, column in responses.items()}
-    found: dict[str, dict[str, str]] = {}
-    for column, name in table.free.items():
-        if name.denied or (name.says("against", "fact") and name.role not in ("model",)):
-            continue
-        sides = [
-            word for word in takewhile(lambda word: word not in cell_words("than"), name.words) if word in responses
-        ]
-        rest = bare(word for word in name.words if name.role not in meanings(word))
-        side = sides[0] if len(sides) == 1 else called.get(rest, "")
-        written, number = counted(column)
-        if {written, f"{written} ({len(responses)})"} <= table.names.keys() and number <= len(
-            responses
-        ):  # one behind each response
-            side = [*responses][number - 1]
-        attribute = next((word for word in name.words if "attribute" in meanings(word)), "")
-        what = attribute if name.role == "attribute" else _ABOUT.get(name.role, "")
-        if table.counts_down(column):  # such ratings are ranks
-            what = (
-                "rank"
-                if what == "score" and all(number_or_none(cell) in _RANKS for cell in table.cells[column])
-                else ""
-            )
-        if side and what and not (what == "votes" and (table.has_texts(column) or not (sides or rest))):
-            found.setdefault(what, {}).setdefault(side, column)
-    if len(found.get("votes", {})) == len(responses):
+    """Assign the columns about one response each: `Score A`, `rating of answer 2`, `GPT-4 rating`."""
+    by_field = _group_per_response_columns(table, responses)
+    if len(by_field.get("votes", {})) == len(responses):
         ties = [
             column for column, name in table.free.items() if name.role in ("votes", "") and "tie" in plain_name(column)
         ]
-        table.take({"votes_tie": ties[0]} if ties else {})
-    asks = lambda column: (
-        len(responses) == 2 and table.names[column].role == "winner" and all(map(is_truth, table.cells[column]))
-    )
-    for what, columns in found.items():
+        table.take_first("votes_tie", ties)
+
+    def is_yes_no_verdict(column: str) -> bool:  # `Is A better?`
+        return len(responses) == 2 and table.names[column].role == "winner" and all(map(is_truth, table.cells[column]))
+
+    for field, columns in by_field.items():
         if (
             len(columns) == len(responses)
-            or all(map(asks, columns.values()))
-            or what in ("score", "rank", "model", "label")
+            or all(map(is_yes_no_verdict, columns.values()))
+            or field in ("score", "rank", "model", "label")
         ):
-            table.take({f"{what}_{side}": column for side, column in columns.items()})
+            table.take({f"{field}_{side}": column for side, column in columns.items()})
+
+
+def _group_per_response_columns(table: Table, responses: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Return {field: {side: column}} for the free columns that refer to one of the responses."""
+    side_by_words = {_distinctive_words(read_name(column).words): side for side, column in responses.items()}
+    by_field: dict[str, dict[str, str]] = {}
+    for column, name in table.free.items():
+        if name.denied or (name.says("against", "fact") and name.role != "model"):
+            continue
+        before_than = takewhile(lambda word: word not in cell_words("than"), name.words)
+        sides = [word for word in before_than if word in responses]
+        other_words = _distinctive_words(word for word in name.words if name.role not in meanings(word))
+        side = sides[0] if len(sides) == 1 else side_by_words.get(other_words, "")
+        base_name, number = counted(column)
+        repeats_per_response = {base_name, f"{base_name} ({len(responses)})"} <= table.names.keys()
+        if repeats_per_response and number <= len(responses):
+            side = [*responses][number - 1]
+        field = _per_response_field(table, column)
+        if not side or not field:
+            continue
+        if field == "votes" and (table.has_texts(column) or not (sides or other_words)):
+            continue
+        by_field.setdefault(field, {}).setdefault(side, column)
+    return by_field
+
+
+def _distinctive_words(words: Iterable[str]) -> frozenset[str]:
+    """Return the words other than those for "response" and "text"."""
+    return frozenset(word for word in words if meanings(word).isdisjoint({"response", "text"}))
+
+
+def _per_response_field(table: Table, column: str) -> str:
+    """Return what a column would say about one response, such as `score` or an attribute; "" if nothing."""
+    name = table.names[column]
+    if name.role == "attribute":
+        field = next((word for word in name.words if "attribute" in meanings(word)), "")
+    else:
+        field = _ABOUT.get(name.role, "")
+    if not table.counts_down(column):
+        return field
+    if field == "score" and all(number_or_none(cell) in _RANKS for cell in table.cells[column]):
+        return "rank"  # ratings where 1 is the best are ranks
+    return ""
 
 
 def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
-    """Columns that say which response is the best or the worst: `winner`, `Which is better?`, `Anna's choice`."""
-    sides, called = tuple(responses), tuple(responses.values())
-    names_one = lambda column: names_a_response(table.cells[column], sides, called)
-    names_any = lambda column: names_a_response(table.cells[column], sides, called, digits=True)
+    """Assign the columns that name the best or the worst response: `winner`, `Which is better?`, `Anna's choice`."""
+    sides = tuple(responses)
+    response_columns = tuple(responses.values())
+
+    def names_response(column: str, *, digits: bool = False) -> bool:
+        return names_a_response(table.cells[column], sides, response_columns, digits=digits)
+
     for field in _ORDER:
-        shown = [column for column in table.free if plain_name(column) in column_names(field)]
-        table.take({field: shown[0]} if shown else {})
-    said = {
+        table.take_first(field, [column for column in table.free if plain_name(column) in column_names(field)])
+    candidates = {
         column: name
         for column, name in table.free.items()
         if name.role in _VERDICTS and not name.says("attribute", "against", "fact")
     }
-    worst = [column for column, name in said.items() if name.says("loser") or (name.denied and name.says("winner"))]
-    scales = [column for column in table.free if legend(column, sides, called)]
-    best = scales or [column for column, name in said.items() if name.says("winner") and column not in worst]
-    best = [*filter(names_any, best)] or best  # not `Explain your choice`
-    numbers = [column for column in best if all(number_or_none(value) is not None for value in table.cells[column])]
-    strength = [column for column in numbers if table.names[column].says("strength", "much")]  # `How much better?`
-    if 0 < len(strength) < len(best):
-        table.take({"strength": strength[0]})
-        best = [column for column in best if column not in strength]
-    if len(exact := [column for column in best if len(table.names[column].words) == 1]) == 1:
-        best = exact
-    elif len(final := [column for column in best if table.names[column].says("final")]) == 1:
-        best = final
-    in_words = [
-        column for column, name in table.free.items() if name.role in ("label", "text", "score") and column not in worst
-    ]
-    best = best or [column for column in in_words if any(map(compares, table.cells[column])) and names_one(column)]
-    people = [column for column, name in table.free.items() if name.role == "annotator" and name.side]  # `Rater 2`
-    if not best and not people:
-        people = [
-            column for column in table.free if may_be_person(column) and not column[0].islower() and names_one(column)
+    losers = [column for column, name in candidates.items() if name.says("loser") or (name.denied and name.says("winner"))]
+    winners = [column for column in table.free if legend(column, sides, response_columns)]
+    if not winners:
+        winners = [column for column, name in candidates.items() if name.says("winner") and column not in losers]
+    winners = [column for column in winners if names_response(column, digits=True)] or winners  # not `Explain your choice`
+    winners = _prefer_main_verdict(table, _take_strength(table, winners))
+    if not winners:
+        in_words = [column for column, name in table.free.items() if name.role in ("label", "text", "score")]
+        winners = [
+            column
+            for column in in_words
+            if column not in losers and any(map(compares, table.cells[column])) and names_response(column)
         ]
-    if len(best) == 1:
-        table.take({"winner": best[0]})
-    elif len(best + people) > 1:
-        table.take({f"winner.{column}": column for column in best + people})
-    if worst and (len(responses) > 2 or not best):
-        table.take({"loser": worst[0]})
+    people = [column for column, name in table.free.items() if name.role == "annotator" and name.side]  # `Rater 2`
+    if not winners and not people:
+        people = [
+            column for column in table.free if may_be_person(column) and not column[0].islower() and names_response(column)
+        ]
+    if len(winners) == 1:
+        table.take({"winner": winners[0]})
+    elif len(winners + people) > 1:
+        table.take({f"winner.{column}": column for column in winners + people})
+    if len(responses) > 2 or not winners:
+        table.take_first("loser", losers)
+
+
+def _take_strength(table: Table, winners: list[str]) -> list[str]:
+    """Assign a numeric column such as `How much better?` as the strength, and return the remaining verdict columns."""
+    numeric = [column for column in winners if None not in map(number_or_none, table.cells[column])]
+    strengths = [column for column in numeric if table.names[column].says("strength", "much")]
+    if not 0 < len(strengths) < len(winners):
+        return winners
+    table.take({"strength": strengths[0]})
+    return [column for column in winners if column not in strengths]
+
+
+def _prefer_main_verdict(table: Table, winners: list[str]) -> list[str]:
+    """Return the only verdict column with a one-word name, else the only "final" one, else all of them."""
+    one_word = [column for column in winners if len(table.names[column].words) == 1]
+    if len(one_word) == 1:
+        return one_word
+    final = [column for column in winners if table.names[column].says("final")]
+    if len(final) == 1:
+        return final
+    return winners
 
 
 def of_one(table: Table) -> Judgements:
-    """What people said of the only response: its `score`, or `score.accuracy` and others, its `rank`, and its `label`, or `bad`."""
-    found = {
+    """Find the annotations of a row's only response: `score` (or `score.accuracy` ...), `rank`, and `label` or `bad`."""
+    columns = {
         field: column
         for field, column in table.fields.items()
         if field.partition(".")[0] in ("rank", "bad", "label", "score")
     }
     by_attribute = _by_attribute(table)
     for field in ("rank", "bad", "label", "score"):
-        if field in found:
+        if field in columns:
             continue
-        taken = {*found.values(), *by_attribute.values()}
-        fits = [
+        taken = {*columns.values(), *by_attribute.values()}
+        candidates = [
             column for column, name in table.free.items() if column not in taken and _judges(table, field, column, name)
         ]
-        if fits:
-            found[field] = min(
-                fits, key=lambda column: (field not in table.names[column].words, len(table.names[column].words))
+        if candidates:
+            columns[field] = min(
+                candidates, key=lambda column: (field not in table.names[column].words, len(table.names[column].words))
             )
-    if "score" not in found:
-        found |= {f"score.{name}": column for name, column in by_attribute.items()}
-    scored = {field: column for field, column in found.items() if field.startswith("score")}
-    scales = {field: scale for field, column in scored.items() if (scale := scale_of(column, table.cells[column]))}
-    return Judgements(
-        found, scales, about_scales(table.cells, {found[field]: scale for field, scale in scales.items()})
-    )
+    if "score" not in columns:
+        columns |= {f"score.{name}": column for name, column in by_attribute.items()}
+    scales = {}
+    for field, column in columns.items():
+        if field.startswith("score"):
+            scale = scale_of(column, table.cells[column])
+            if scale:
+                scales[field] = scale
+    about = about_scales(table.cells, {columns[field]: scale for field, scale in scales.items()})
+    return Judgements(columns, scales, about)
 
 
 def of_each(table: Table) -> Judgements:
-    """The ratings of several responses, which are all on one scale."""
+    """Return the rating columns of several responses with their common scale; none if they are plain numbers."""
     rated = {field: column for field, column in table.fields.items() if field.startswith("score_")}
     scale = scale_of("", [cell for column in rated.values() for cell in table.cells[column]])
     if scale is None or scale == Scale():
         return Judgements()
-    return Judgements(
-        rated, dict.fromkeys(rated, scale), about_scales(table.cells, dict.fromkeys(rated.values(), scale))
-    )
+    about = about_scales(table.cells, dict.fromkeys(rated.values(), scale))
+    return Judgements(rated, dict.fromkeys(rated, scale), about)
 
 
 def _by_attribute(table: Table) -> dict[str, str]:
-    """The columns with the points for each of several attributes, such as `accuracy` and `tone`."""
+    """Return the columns with ratings by attribute, such as `accuracy` and `tone`, if there are several."""
     rated: dict[str, str] = {}
     for column in filterfalse(table.is_of_prompt, table.free):
-        of_form = _OF_FORMS.search(column)
-        words = plain_name(of_form[1] if of_form else without_notes(column)).split("_")
+        in_brackets = _OF_FORMS.search(column)
+        title = in_brackets[1] if in_brackets else without_notes(column)
+        words = plain_name(title).split("_")
         name = "_".join(word for word in words if "response" not in meanings(word))  # `answer relevance`
         if "attribute" in meanings(name) or name in column_names("attribute"):
             scale = scale_of(column, table.cells[column])
-            rated |= (
-                {name: column} if scale and (not scale.in_words or of_form) else {}
-            )  # `tone: neutral` says no points
+            if scale and (not scale.in_words or in_brackets):  # `tone: neutral` is not a rating
+                rated[name] = column
     return rated if len(rated) > 1 else {}
 
 
 def _judges(table: Table, field: str, column: str, name: ColumnName) -> bool:
-    """Whether most of the cells can be such a judgement. The rows with the others are named and left out."""
+    """Return whether most cells can be read as `field`. Rows with other cells are later reported and dropped."""
     values = table.cells[column]
     if (
         not values
@@ -255,13 +300,15 @@ def _judges(table: Table, field: str, column: str, name: ColumnName) -> bool:
     if field == "bad":
         return name.says("bad") and table.most(column, is_truth)
     if field == "label":
-        if name.says("against") or not name.says("label", "good", "winner", "score"):
-            return False
-        if "feedback" in name.words and not name.says("score") and {*map(number_or_none, values)} in ({-1}, {-1, 1}):
-            return True
-        if name.says("score") or "feedback" in name.words:
-            return all(map(is_truth, values)) and not table.most(
-                column, lambda value: number_or_none(value) is not None
-            )
-        return table.most(column, is_truth)
+        return _can_be_label(table, column, name, values)
     return name.says("score", "good") and not name.says("against") and scale_of(column, values) is not None
+
+
+def _can_be_label(table: Table, column: str, name: ColumnName, values: Sequence[Any]) -> bool:
+    if name.says("against") or not name.says("label", "good", "winner", "score"):
+        return False
+    if "feedback" in name.words and not name.says("score") and {*map(number_or_none, values)} in ({-1}, {-1, 1}):
+        return True
+    if name.says("score") or "feedback" in name.words:
+        return all(map(is_truth, values)) and not table.most(column, lambda value: number_or_none(value) is not None)
+    return table.most(column, is_truth)

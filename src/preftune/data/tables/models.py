@@ -1,4 +1,4 @@
-"""Which model wrote each response: its name is in the `meta` of the response as `model`, so that people's judgements can rank models."""
+"""The model that wrote each response. It is stored in the response's `meta` as `model`, so that votes can rank models."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from preftune.data.tables.names import OF_MODEL, column_names, of_models, plain_
 from preftune.data.tables.values import is_missing, name_in
 
 MODEL = "model"
-_FAMILIES, _OF_TEAMS = re.compile(f"(?:^|_)(?:{of_models('families').pattern})"), of_models("teams")
+_FAMILIES = re.compile(f"(?:^|_)(?:{of_models('families').pattern})")
+_OF_TEAMS = of_models("teams")
 _SAYS_MORE = ("score", "rank", "votes", "label", "winner", "fact", "time", "seconds", "annotator")
-"""What the columns about an answer say, such as `gpt-4 score`."""
+"""Roles of columns that describe an answer, such as `gpt-4 score`."""
 _NO_NAMES = {"the", "other", "another", "alternative", "text", "image", "picture", "photo", "img"}
 """Words that only tell responses apart."""
 
@@ -41,7 +42,9 @@ def with_models(row: Mapping[str, Any], responses: Sequence[Response]) -> Sequen
     if column is None or not responses:
         return responses
     models = row[column] if isinstance(row[column], list) else [row[column]] * len(responses)
-    return list(map(by_model, responses, models)) if len(models) == len(responses) else responses
+    if len(models) != len(responses):
+        return responses
+    return list(map(by_model, responses, models))
 
 
 @lru_cache
@@ -50,12 +53,12 @@ def _model_column(columns: tuple[str, ...]) -> str | None:
 
 
 def without_response_words(column: str) -> str:
-    """`llama` for a column `llama answer`."""
+    """Remove words for "response" from a column name: `llama answer` gives `llama`."""
     return "_".join(word for word in plain_name(column).split("_") if word not in column_names("response_words"))
 
 
 def is_model(column: str) -> bool:
-    """Whether a column is called like a model: `gpt-4`, `ours`, `llama answer`."""
+    """Return whether a column is named after a model: `gpt-4`, `ours`, `llama answer`."""
     name = without_response_words(column)
     return bool(
         OF_MODEL.match(column)
@@ -65,22 +68,23 @@ def is_model(column: str) -> bool:
 
 
 def may_be_model(column: str) -> bool:
-    """Whether the name of a column with responses may be a model's. `response`, `answer 2`, `other answer` and `B` are none."""
+    """Return whether a response column may be named after a model, unlike `answer 2`, `other answer` and `B`."""
     name = read_name(column)
     words = [word for word in without_response_words(column).split("_") if word != name.side]
     return any(len(word) > 1 and word not in _NO_NAMES for word in words)
 
 
 def by_file(files: Sequence[tuple[str, Sequence[Example]]]) -> list[Example]:
-    """The records of several files. Where files answer the same prompts, each is of another model, which is called like the file."""
+    """Concatenate the records of several files. Files that answer the same prompts each name a different model."""
     names = _short_names([name for name, _ in files])
-    asked = [{example.prompt for example in examples} for _, examples in files]
-    often = Counter(prompt for prompts in asked for prompt in prompts)
+    prompts_by_file = []
+    for _, examples in files:
+        prompts_by_file.append({example.prompt for example in examples})
+    file_counts = Counter(prompt for prompts in prompts_by_file for prompt in prompts)
     named = list[Example]()
-    for (file, examples), prompts in zip(files, asked, strict=True):
-        if 2 * sum(often[prompt] > 1 for prompt in prompts) > len(prompts) and all(
-            len(example.responses) == 1 for example in examples
-        ):
+    for (file, examples), prompts in zip(files, prompts_by_file, strict=True):
+        shares_most_prompts = 2 * sum(file_counts[prompt] > 1 for prompt in prompts) > len(prompts)
+        if shares_most_prompts and all(len(example.responses) == 1 for example in examples):
             examples = [
                 replace(example, responses=(by_model(example.responses[0], names[file]),)) for example in examples
             ]
@@ -89,7 +93,7 @@ def by_file(files: Sequence[tuple[str, Sequence[Example]]]) -> list[Example]:
 
 
 def _short_names(files: Sequence[str]) -> dict[str, str]:
-    """`gpt4` for `answers/gpt4.jsonl`, with its folder if another file is called the same."""
+    """Return each file's stem (`gpt4` for `answers/gpt4.jsonl`), with its folder if another file has the same one."""
     stems = {file: Path(file.removesuffix(".gz")).stem for file in files}
-    often = Counter(stems.values())
-    return {file: stem if often[stem] == 1 else f"{Path(file).parent.name}/{stem}" for file, stem in stems.items()}
+    counts = Counter(stems.values())
+    return {file: stem if counts[stem] == 1 else f"{Path(file).parent.name}/{stem}" for file, stem in stems.items()}

@@ -1,4 +1,4 @@
-"""Names of columns: their words by meaning, from `vocabulary.toml`. Names are built as `[person] [quality] ROLE [side]`."""
+"""Parse column names with the multilingual `vocabulary.toml`. Names have the form `[person] [quality] ROLE [side]`."""
 
 from __future__ import annotations
 
@@ -11,15 +11,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 _CROWD = re.compile(r"\A(?:Input|Answer|INPUT|OUTPUT|ASSIGNMENT)[.:](?=[A-Za-z_])")
-"""What Mechanical Turk and Toloka write before the names of columns."""
+"""The prefix of column names in Mechanical Turk and Toloka exports."""
 OF_MODEL = re.compile(r"\A\[([^]]+)\] .*\{\{.*", re.DOTALL)
-"""What promptfoo calls the responses of a model: `[openai:gpt-4o] Answer the customer: {{question}}`."""
+"""promptfoo's name for a model's responses: `[openai:gpt-4o] Answer the customer: {{question}}`."""
 _AGAIN = re.compile(r"(.+) \((\d+)\)", re.DOTALL)
 _NUMBERING = re.compile(r"\A\s*\d+\s*[.)]\s*(?=\w)")
 """As in `2. Question`."""
-LETTERS, _DIGITS = tuple("abcdefgh"), tuple("123456789")
+LETTERS = tuple("abcdefgh")
+_DIGITS = tuple("123456789")
 SIDES = (("left", "right"), ("first", "second"), ("one", "two"), ("x", "y", "z"), LETTERS, _DIGITS, ("0", *_DIGITS))
-"""What tells several responses apart, in its order."""
+"""The sequences of words that distinguish side-by-side responses."""
 SIDE_WORDS = frozenset(word for words in SIDES for word in words)
 _NUMBERED = re.compile(r"([a-z]*?\D)(\d)|(.+)", re.DOTALL)
 """`answer1` is `answer 1`."""
@@ -62,26 +63,31 @@ def _sections() -> Mapping[str, Mapping[str, Any]]:
 
 @cache
 def column_names(role: str) -> tuple[str, ...]:
-    """Whole names of columns for what one word alone does not say, the most telling ones first."""
+    """Return the whole column names listed for a role, the most specific ones first."""
     return tuple(_sections()["columns"][role].split())
 
 
 def of_models(kind: str) -> re.Pattern[str]:
-    """What the names of known models begin with (`families`), or what teams call theirs (`teams`)."""
+    """Return a pattern for the prefixes of known model `families`, or for what `teams` call their models."""
     return re.compile("|".join(_sections()["names"][kind].split()))
 
 
 @cache
 def cell_words(meaning: str) -> frozenset[str]:
-    """What people write into cells to say this."""
+    """Return the words that express this meaning in a cell."""
     return frozenset(_sections()["cells"][meaning].split())
 
 
 @cache
 def words_in_dates() -> Mapping[str, Any]:
-    """What people write into dates beside numbers and English words, by what it means; `months` has twelve entries."""
-    words = lambda value: value.split() if isinstance(value, str) else [one.split() for one in value]
-    return {name: words(value) for name, value in _sections()["dates"].items()}
+    """Return the non-English words in dates by meaning. `months` has twelve entries."""
+    words: dict[str, Any] = {}
+    for name, value in _sections()["dates"].items():
+        if isinstance(value, str):
+            words[name] = value.split()
+        else:
+            words[name] = [entry.split() for entry in value]
+    return words
 
 
 class _Vocabulary(NamedTuple):
@@ -90,9 +96,13 @@ class _Vocabulary(NamedTuple):
     english: Mapping[str, str]
     """The English word for each word of another language."""
     joined: re.Pattern[str]
-    """Chinese, Japanese and Korean words, which stand in a name without spaces."""
+    """Chinese, Japanese and Korean words, which are written without spaces."""
     endings: tuple[str, ...]
-    """German words that other words end with: `Kundenfrage` is a `Frage`."""
+    """German words that end compounds: `Kundenfrage` is a `Frage`."""
+
+    def translate(self, word: str) -> str:
+        """Return the English for a word or for the ending of a compound; else the word itself."""
+        return self.english.get(word) or next((self.english[end] for end in self.endings if word.endswith(end)), word)
 
 
 @cache
@@ -114,49 +124,50 @@ def _vocabulary() -> _Vocabulary:
 
 @lru_cache(1 << 12)
 def plain_name(name: str) -> str:
-    """A name in English, without case, accents, spaces and punctuation.
+    """Normalise a name: translate it to English and remove case, accents, spaces and punctuation.
 
     `Response A`, `responseA`, ` response-a`, `Antwort A` and `回答A` are `response_a`.
     """
-    known = _vocabulary()
+    vocabulary = _vocabulary()
     text = _CROWD.sub("", unicodedata.normalize("NFKC", name.strip()))
     text = _without_accents(re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", text)).casefold()
-    words = re.split(r"[\W_]+", known.joined.sub(r"_\g<0>_", text))
-    of_ending = lambda word: next((known.english[end] for end in known.endings if word.endswith(end)), word)
-    return "_".join(known.english.get(word) or of_ending(word) for word in words if word)
+    words = re.split(r"[\W_]+", vocabulary.joined.sub(r"_\g<0>_", text))
+    return "_".join(vocabulary.translate(word) for word in words if word)
 
 
 def without_notes(column: str) -> str:
-    """The name without what people write behind it in brackets: `Good answer (max. 50 words)`. `Answer (A)` is one of several."""
+    """Remove bracketed notes, as in `Good answer (max. 50 words)`. The side in `Answer (A)` is kept."""
     return re.sub(r"\((?!\w\)).*?\)|（(?!\w）).*?）|\[(?!\w\]).*?\]", " ", column, flags=re.DOTALL)
 
 
 def counted(column: str) -> tuple[str, int]:
-    """The name that a file has, and which of the columns that are called so it is: `Rating (2)` is the second `Rating`."""
-    again = _AGAIN.fullmatch(column)
-    return (again[1], int(again[2])) if again else (column, 1)
+    """Return a column's name in the file and its occurrence number: `Rating (2)` is the second `Rating`."""
+    match = _AGAIN.fullmatch(column)
+    if match is None:
+        return column, 1
+    return match[1], int(match[2])
 
 
 def meanings(word: str) -> frozenset[str]:
-    """What an English word in the name of a column means; nothing for other words."""
+    """Return the meanings of an English word in a column name; none for unknown words."""
     return _vocabulary().meanings.get(word, frozenset())
 
 
 class ColumnName(NamedTuple):
-    """What the name of a column says."""
+    """A parsed column name."""
 
     words: tuple[str, ...]
     """Its words in English."""
     role: str
-    """What its last noun is: `score` for `Response A rating`."""
+    """The meaning of its last noun: `score` for `Response A rating`."""
     side: str
     """Which of several responses it is about: `a`, `2`, `left`."""
     qualities: frozenset[str]
-    """What it says of the responses: `good`, `earlier`."""
+    """Its adjectives for the responses: `good`, `earlier`."""
     denied: bool
-    """Whether a word such as `not` turns this round."""
+    """Whether a word such as `not` negates it."""
     unknown: tuple[str, ...]
-    """Words that say something else, such as the name of a person or a model."""
+    """Words outside the vocabulary, such as the name of a person or a model."""
 
     @property
     def base(self) -> tuple[str, ...]:
@@ -164,28 +175,44 @@ class ColumnName(NamedTuple):
         return tuple(word for word in self.words if word != self.side)
 
     def says(self, *meaning: str) -> bool:
-        """Whether one of its words means this."""
+        """Return whether one of its words has one of these meanings."""
         return any(not meanings(word).isdisjoint(meaning) for word in self.words)
 
 
 @lru_cache(1 << 12)
 def read_name(column: str) -> ColumnName:
-    """What the name of a column says."""
+    """Parse a column name into its words, role, side and qualities."""
     text = without_notes(_NUMBERING.sub("", OF_MODEL.sub(r"\1", column)))
-    parts = (_NUMBERED.fullmatch(word) for word in plain_name(text).split("_") if word)
-    words = tuple(word for part in parts if part for word in part.groups() if word) or tuple(text.split())  # 👍
-    sides = [word for word in words if word in SIDE_WORDS]
-    side = (
-        sides[-1] if len(set(sides)) == 1 and (words[-1] == sides[0] or words[0] == sides[0] or len(words) == 3) else ""
-    )
-    said = [word for word in words if word != side and "filler" not in meanings(word)]
-    roles = [role for word in said for role in sorted(_ROLES & meanings(word))]
-    qualities = frozenset(quality for word in said for quality in _QUALITIES if quality in meanings(word))
-    denied = any("not" in meanings(word) for word in said)
-    return ColumnName(
-        words, roles[-1] if roles else "", side, qualities, denied, tuple(word for word in said if not meanings(word))
-    )
+    words = _split_words(text) or tuple(text.split())  # a name such as 👍 has no word characters
+    side = _find_side(words)
+    content_words = [word for word in words if word != side and "filler" not in meanings(word)]
+    roles = [role for word in content_words for role in sorted(_ROLES & meanings(word))]
+    qualities = frozenset(quality for word in content_words for quality in _QUALITIES if quality in meanings(word))
+    denied = any("not" in meanings(word) for word in content_words)
+    unknown = tuple(word for word in content_words if not meanings(word))
+    return ColumnName(words, roles[-1] if roles else "", side, qualities, denied, unknown)
+
+
+def _split_words(text: str) -> tuple[str, ...]:
+    """Return the normalised words of a name, with a trailing digit as a separate word."""
+    words: list[str] = []
+    for word in plain_name(text).split("_"):
+        match = _NUMBERED.fullmatch(word)
+        if match:
+            words += filter(None, match.groups())
+    return tuple(words)
+
+
+def _find_side(words: tuple[str, ...]) -> str:
+    """Return the only side word, if it is the first or last word or the name has three words; else ""."""
+    sides = SIDE_WORDS.intersection(words)
+    if len(sides) != 1:
+        return ""
+    (side,) = sides
+    if side in (words[0], words[-1]) or len(words) == 3:
+        return side
+    return ""
 
 
 ATTRIBUTES = tuple(sorted(word for word, known in _vocabulary().meanings.items() if "attribute" in known))
-"""What people rate a response by, if they give it several ratings."""
+"""The attributes by which a response can be rated, such as accuracy."""

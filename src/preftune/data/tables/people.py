@@ -1,9 +1,9 @@
-"""Who judged, when, and for how long; and columns that several people have, each one of their own, such as `Anna's choice`."""
+"""Annotator columns: who annotated, when and for how long, and per-annotator columns such as `Anna's choice`."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from preftune.data.tables.columns import Columns, Table
@@ -15,9 +15,10 @@ from preftune.data.tables.verdicts import names_a_response
 _OWN = re.compile(r"(.+)['’]s (?:rating|score|choice|vote|verdict)", re.IGNORECASE)
 _OF_RESPONSE = re.compile(r"(.*\w)[\s_(:-]{1,3}(\w{1,6})\)?")
 """`Anna A`, `anna_1`, `Anna (A)`."""
-_MOST_POINTS, _LONGEST_NAME = 10, 80
+_MOST_POINTS = 10
+_LONGEST_NAME = 80
 ABOUT_PEOPLE = ("annotator", "time", "seconds")
-"""Fields with who judged, when, and for how long."""
+"""The fields with who annotated, when, and for how long."""
 
 
 class AboutPeople(NamedTuple):
@@ -27,17 +28,18 @@ class AboutPeople(NamedTuple):
     dates: Dates
 
     def read(self, row: Mapping[str, Any]) -> tuple[str | None, float | None, float | None]:
-        """The annotator of a row, the seconds that they took, and the time."""
-        who, time, seconds = (row.get(self.columns.get(field, "")) for field in ABOUT_PEOPLE)
-        factor = 0.001 if plain_name(self.columns.get("seconds", "")) in column_names("milliseconds") else 1.0
-        spent = number_or_none(seconds)
-        return name_of(who), None if spent is None else spent * factor, self.dates.read(time)
+        """Return the annotator of a row, the seconds that they took, and the time."""
+        annotator, time, duration = (row.get(self.columns.get(field, "")) for field in ABOUT_PEOPLE)
+        seconds = number_or_none(duration)
+        if seconds is not None and plain_name(self.columns.get("seconds", "")) in column_names("milliseconds"):
+            seconds *= 0.001
+        return name_of(annotator), seconds, self.dates.read(time)
 
 
 def about_people(rows: Sequence[Mapping[str, Any]], taken: Sequence[str], named: Columns) -> AboutPeople:
-    """Find these columns by names and values among those that are not `taken`. Of several for the person, the most telling one counts.
+    """Find the annotator, time and duration columns by name and values, among those that are not `taken`.
 
-    `named` are the columns that the user named.
+    `named` is the user's column mapping. Of several annotator columns, the one with the most distinct values is used.
     """
     cells: dict[str, list[Any]] = {}
     for row in rows:
@@ -45,30 +47,28 @@ def about_people(rows: Sequence[Mapping[str, Any]], taken: Sequence[str], named:
             if name not in taken and not is_missing(value):
                 cells.setdefault(name, []).append(value)
     plain = {plain_name(name).removeprefix("your_"): name for name in reversed(list(cells))}
-    among = lambda *fields: [plain[name] for field in fields for name in column_names(field) if name in plain]
-    called_so = [name for word, name in reversed(plain.items()) if _is_annotator(word)]
-    people = next(
-        (
-            known
-            for names in (called_so, among("user"))
-            if (known := [name for name in names if _are_names(cells[name])])
-        ),
-        [],
-    )
+
+    def listed_for(*fields: str) -> list[str]:
+        return [plain[name] for field in fields for name in column_names(field) if name in plain]
+
+    def specificity(name: str) -> tuple[int, bool]:
+        return len(set(map(str, cells.get(name, [])))), plain_name(name).startswith("annotator")
+
+    people = [name for word, name in reversed(plain.items()) if _is_annotator(word) and _are_names(cells[name])]
+    if not people:
+        people = [name for name in listed_for("user") if _are_names(cells[name])]
     if not people and any("annotator" in row and is_missing(row["annotator"]) for row in rows):
         people = ["annotator"]
-    telling = lambda name: (len(set(map(str, cells.get(name, [])))), plain_name(name).startswith("annotator"))
-    found = {
-        "annotator": max(people, key=telling, default=None),
-        "time": next(
-            (name for name in among("judged_at") if None not in map(dates_in(cells[name]).read, cells[name])), None
-        ),
-        "seconds": next(
-            (n for n in among("seconds", "milliseconds") if None not in map(number_or_none, cells[n])), None
-        ),
+    times = (name for name in listed_for("judged_at") if None not in map(dates_in(cells[name]).read, cells[name]))
+    durations = (name for name in listed_for("seconds", "milliseconds") if None not in map(number_or_none, cells[name]))
+    detected = {
+        "annotator": max(people, key=specificity, default=None),
+        "time": next(times, None),
+        "seconds": next(durations, None),
     }
-    columns = {field: named.get(field) or column for field, column in found.items() if field in named or column}
-    return AboutPeople(columns, dates_in(cells.get(columns.get("time", ""), ())))  # type: ignore[arg-type]  # no column is None
+    columns = {field: named.get(field) or column for field, column in detected.items() if field in named or column}
+    time_cells = cells.get(columns.get("time", ""), ())  # type: ignore[arg-type]  # no column is None
+    return AboutPeople(columns, dates_in(time_cells))  # type: ignore[arg-type]
 
 
 def _is_annotator(name: str) -> bool:
@@ -84,7 +84,7 @@ def _are_names(values: Sequence[Any]) -> bool:
 
 
 def name_of(value: Any) -> str | None:
-    """The name of a person, or of a judge with several parts; a number from a spreadsheet is a whole one."""
+    """Return an annotator's name, also from an object or a list of parts. A spreadsheet's 7.0 becomes "7"."""
     if isinstance(value, Mapping):
         value = next(
             (value[key] for key in ("email", "username", "name", "id") if not is_missing(value.get(key))), None
@@ -93,83 +93,99 @@ def name_of(value: Any) -> str | None:
         value = " ".join(map(str, value))
     if is_missing(value):
         return None
-    text = str(int(value)) if isinstance(value, float) and value.is_integer() else name_in(str(value))
-    return text.removesuffix(".0") if text.removesuffix(".0").isdigit() else text
+    if isinstance(value, float) and value.is_integer():
+        return str(int(value))
+    text = name_in(str(value))
+    if text.removesuffix(".0").isdigit():
+        return text.removesuffix(".0")
+    return text
 
 
 # --- a column for each person ------------------------------------------------------------------------------------------------------------
 
 
 def person_of(column: str) -> str | None:
-    """Who has a column for what this one said: `Anna` of `Anna's choice`, `Rater 2`; None for other columns."""
-    if own := _OWN.fullmatch(column.strip()):
-        return own[1]
+    """Return the annotator that a column belongs to: `Anna` for `Anna's choice`, or `Rater 2`; else None."""
+    if possessive := _OWN.fullmatch(column.strip()):
+        return possessive[1]
     name = read_name(column)
     return column if name.role == "annotator" and name.side else None
 
 
 def may_be_person(column: str) -> bool:
-    """Whether a column can be called after a person, and not after what is compared: `More helpful`, `Which is longer?`, `2nd`."""
+    """Return whether a column may be named after a person, unlike `More helpful`, `Which is longer?` and `2nd`."""
     name = read_name(column)
     is_name = column[:1].isalpha() and "?" not in column and not (len(column) > 3 and column.isupper())
     return is_name and len(name.unknown) == len(name.words)
 
 
 def people_in(rows: Sequence[Mapping[str, Any]], columns: Columns) -> tuple[dict[str, dict[str, str]], bool]:
-    """{person: {field: column}} for a table with a column for each person, or one for each person and response; and whether that is sure.
+    """Find one column per annotator, or per annotator and response.
 
-    `columns` are the fields that are known. The user names people as `{annotator: "Anna, Ben"}`.
+    Return {person: {field: column}} and whether the result is certain. `columns` are the fields known so far. The user
+    names annotators as `{annotator: "Anna, Ben"}`.
     """
-    named = (
-        [part.strip() for part in columns.get("annotator", "").split(",")]
-        if columns.get("annotator") not in rows[0]
-        else []
-    )
-    table = Table(
-        rows,
-        {
-            field: column
-            for field, column in columns.items()
-            if field != "annotator" and not field.startswith("winner.")
-        },
-    )
+    named = []
+    if columns.get("annotator") not in rows[0]:
+        named = [part.strip() for part in columns.get("annotator", "").split(",")]
+    assigned = {
+        field: column for field, column in columns.items() if field != "annotator" and not field.startswith("winner.")
+    }
     sides = tuple(field.removeprefix("response_") for field in columns if field.startswith("response_"))
+    people = _group_by_person(Table(rows, assigned), sides)
+    if any(named):
+        return _select_people(people, named)
+    complete = {}
+    for person, fields in people.items():
+        expected = 1 if "winner" in fields or not sides else len(sides)
+        if len(fields) == expected:
+            complete[person] = fields
+    certain = {}
+    for person, fields in complete.items():
+        if name := person_of(person):
+            certain[name] = fields
+    if certain:
+        return certain, True
+    possible = {person: fields for person, fields in complete.items() if may_be_person(person)}
+    if len(possible) > 1:
+        return possible, False
+    return {}, False
+
+
+def _group_by_person(table: Table, sides: tuple[str, ...]) -> dict[str, dict[str, str]]:
+    """Return {person: {field: column}} for all free columns whose cells can be ratings or verdicts."""
     people: dict[str, dict[str, str]] = {}
     for column in table.free:
         if table.is_serial(column):
             continue
-        field, person = "score", column
-        if sides and (match := _OF_RESPONSE.fullmatch(column.strip())) and match[2].lower() in sides:
-            field, person = f"score_{match[2].lower()}", match[1]
-        elif sides:
-            field = "winner"
+        person, field = _split_person_and_field(column, sides)
         if _says_something(table.cells[column], sides, field):
             people.setdefault(person, {})[field] = column
-    if named and any(named):
-        wanted = {plain_name(name) for name in named}
-        found = {
-            person_of(person) or person: fields for person, fields in people.items() if plain_name(person) in wanted
-        }
-        return found, len(found) == len(wanted)
-    whole = {
-        person: fields
-        for person, fields in people.items()
-        if len(fields) == (1 if "winner" in fields or not sides else len(sides))
-    }
-    sure = {name: fields for person, fields in whole.items() if (name := person_of(person))}
-    if sure:
-        return sure, True
-    maybe = {person: fields for person, fields in whole.items() if may_be_person(person)}
-    return (maybe, False) if len(maybe) > 1 else ({}, False)
+    return people
+
+
+def _split_person_and_field(column: str, sides: tuple[str, ...]) -> tuple[str, str]:
+    if not sides:
+        return column, "score"
+    match = _OF_RESPONSE.fullmatch(column.strip())
+    if match and match[2].lower() in sides:
+        return match[1], f"score_{match[2].lower()}"
+    return column, "winner"
+
+
+def _select_people(people: Mapping[str, dict[str, str]], names: Iterable[str]) -> tuple[dict[str, dict[str, str]], bool]:
+    """Return the columns of the people that the user named, and whether all of them were found."""
+    wanted = {plain_name(name) for name in names}
+    selected = {person_of(person) or person: fields for person, fields in people.items() if plain_name(person) in wanted}
+    return selected, len(selected) == len(wanted)
 
 
 def _says_something(values: Sequence[Any], sides: tuple[str, ...], field: str) -> bool:
-    """Whether the cells can be ratings, or numbers or letters of responses."""
+    """Return whether the cells can be ratings, or numbers or letters of responses."""
     points = [number_or_none(value) for value in values if not is_missing(value)]
     if not points:
         return False
     if field == "winner":
         return names_a_response(values, sides) or all(point in (1, 2) for point in points)
-    return all(point is not None and 0 <= point <= _MOST_POINTS for point in points) and (
-        bool(sides) or not {*points} <= {0, 1}
-    )
+    are_ratings = all(point is not None and 0 <= point <= _MOST_POINTS for point in points)
+    return are_ratings and (bool(sides) or not {*points} <= {0, 1})

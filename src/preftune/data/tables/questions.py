@@ -1,4 +1,4 @@
-"""Columns that are not used and may matter: what each one may be, and how to say so."""
+"""Notices about unused columns that may matter: what each one may be, and the `--columns` option that would use it."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _MEANINGS = {
 }
 _MOST_POINTS = 100
 _FEW_POINTS = {points / 2 for points in range(21)}
-"""What one person gives: 0 to 10, also with a half."""
+"""The ratings that one annotator may give: 0 to 10, in steps of a half."""
 
 
 class Note(Message):
-    """A line for the user about how a table is read. `options` are the columns of the options in it."""
+    """A notice about how a table is read. `options` are the column mappings that it suggests."""
 
     options: tuple[Columns, ...]
 
@@ -49,25 +49,31 @@ class Unused(Note):
 
 
 class Question(Unused):
-    """A note about a column that may be a certain field; `columns` are the names that use it so."""
+    """A note about a column that may be a certain field. `columns` is the mapping that would use it so."""
 
     column: str
     field: str
     columns: Columns
 
     def __new__(cls, column: str, field: str, columns: Columns, first: str = "", more: str = "") -> Question:
-        """`first` is what to do before it can be used, `more` is what else must be so."""
+        """`first` is what to do before the column can be used, and `more` is a further condition."""
         to_do = t(first) if first else t("add {option}", as_option(columns))
         text = t(
             "'{column}' is not used. If it is {meaning}{more}, {to_do}.", column, t(_MEANINGS[field]), t(more), to_do
         )
-        line = super().__new__(cls, text, *([] if first else [columns]))
-        line.column, line.field, line.columns = column, field, {} if first else columns
+        if first:
+            line = super().__new__(cls, text)
+            line.columns = {}
+        else:
+            line = super().__new__(cls, text, columns)
+            line.columns = columns
+        line.column = column
+        line.field = field
         return line
 
 
 def questions(fields: Mapping[str, str], unused: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """A question for each unused column that seems to say something of the responses. `fields` has {field: column}."""
+    """Yield a notice for each unused column that seems to be about the responses. `fields` is {field: column}."""
     table = Table(rows, fields)
     sides = {
         field.removeprefix("response_"): column for field, column in fields.items() if field.startswith("response_")
@@ -76,23 +82,27 @@ def questions(fields: Mapping[str, str], unused: Sequence[str], rows: Sequence[M
         (column for field, column in fields.items() if field in ("completion", "response", "output", "answer")), None
     )
     yield from _turns(table, unused, response)
-    people, sure = people_in(rows, fields) if sides or response else ({}, False)
-    if people and not sure:
-        *others, last = people
-        who, named = t("{names} and {last}", ", ".join(others), last), {"annotator": ", ".join(people)}
-        yield Unused(
-            t("If {who} are people who judged: preftune feedback import FILE {option}.", who, as_option(named)), named
-        )
-    of_people = {column for columns in people.values() for column in columns.values()}
+    people: dict[str, dict[str, str]] = {}
+    if sides or response:
+        people, is_certain = people_in(rows, fields)
+        if people and not is_certain:
+            *others, last = people
+            who = t("{names} and {last}", ", ".join(others), last)
+            named = {"annotator": ", ".join(people)}
+            yield Unused(
+                t("If {who} are people who judged: preftune feedback import FILE {option}.", who, as_option(named)), named
+            )
+    annotator_columns = {column for columns in people.values() for column in columns.values()}
     for column in unused:
-        if column in of_people:
+        if column in annotator_columns or column not in table.names or not table.cells[column]:
             continue
-        if (name := table.names.get(column)) is not None and table.cells[column]:
-            yield from _question(table, column, name, sides, response)
+        question = _question(table, column, table.names[column], sides, response)
+        if question is not None:
+            yield question
 
 
 def _turns(table: Table, unused: Sequence[str], response: str | None) -> Iterator[Question]:
-    """Questions and answers that may follow each other in a conversation: its number stands in several rows."""
+    """Yield a question for each column that may be a conversation id, because several prompts share a value."""
     if not table.prompt or response is None:
         return
     for column in unused:
@@ -108,63 +118,56 @@ def _turns(table: Table, unused: Sequence[str], response: str | None) -> Iterato
 
 def _question(
     table: Table, column: str, name: ColumnName, sides: Mapping[str, str], response: str | None
-) -> Iterator[Question]:
-    values = table.cells[column]
-    texts = table.has_sentences(column)
+) -> Question | None:
+    """Return the question about one unused column. `sides` are side-by-side responses, `response` is a single one."""
     if table.is_serial(column):
-        return
-    if column.startswith(tuple(f"{side}_" for side in sides.values())) and not name.says(
-        "score", "rank", "attribute", "against", "mark"
-    ):
-        return  # `response_0_sha256` describes one response
-    said, asked = (
-        {str(value) for value in values},
-        {field: own for field, own in table.fields.items() if field in (*PROMPTS, "input")},
-    )
-    if sides and (
-        names_a_response(values, tuple(sides), tuple(sides.values())) or said == {*sides} or said == {"1", "2"}
-    ):
-        yield Question(column, "winner", {"winner": column})
-    elif (
-        sides and "winner" not in table.fields and name.role in ("label", "") and len(said) > 1 and _are_ratings(values)
-    ):
-        first = "write it as a, b or tie"
-        yield Question(column, "winner", {}, first)
-    elif (
-        name.side in sides
-        and name.says("score", "rank", "attribute", "against", "mark")
-        and None not in map(number_or_none, values)
-    ):
-        yield Question(column, "score", {f"score_{name.side}": column}, more=" in which a higher number is better")
-    elif sides and name.says("score", "rank") and name.role not in ("fact", "annotator"):
-        yield Question(column, "score", {}, t("give each response a column of its own, such as `{column} A`", column))
-    elif (
-        sides
-        and name.role in ("", "response", "text", "model")
-        and table.is_full_of_texts(column)
-        and sides.keys() < {*LETTERS}
-    ):
-        several = [*sides.values(), column]
-        yield Question(
-            column,
-            "response_c",
-            asked | {f"response_{letter}": text for letter, text in zip(LETTERS, several, strict=False)},
-        )
-    elif response and name.role == "response" and table.has_texts(column):
-        own = any(
+        return None
+    is_rating = name.says("score", "rank", "attribute", "against", "mark")
+    if column.startswith(tuple(f"{side}_" for side in sides.values())) and not is_rating:
+        return None  # `response_0_sha256` describes one response
+    prompt = {field: mapped for field, mapped in table.fields.items() if field in (*PROMPTS, "input")}
+    if sides:
+        question = _ask_about_comparison(table, column, sides, prompt, is_rating=is_rating)
+        if question is not None:
+            return question
+    if response and name.role == "response" and table.has_texts(column):
+        has_separate_prompt = any(
             other.role == "prompt" and name.unknown and other.unknown == name.unknown for other in table.free.values()
         )
-        second = asked | {"response_a": response, "response_b": column}
-        to_do = "write both in a row of their own"
-        yield Question(column, "completion", {}, to_do) if own else Question(column, "response_b", second)
-    elif not sides and not response and name.role in ("response", "reference"):
-        yield Question(column, "reference_answer", {"reference_answer": column})
-    elif name.role == "background" and texts and response and table.prompt:
-        yield Question(column, "input", {"instruction": table.prompt, "input": column, "output": response})
-    elif name.role == "annotator" and not name.side:
-        yield Question(column, "annotator", {"annotator": column})
-    elif response and (field := _judgement(table, column)) and not table.is_serial(column):
-        yield field
+        if has_separate_prompt:
+            to_do = "write both in a row of their own"
+            return Question(column, "completion", {}, to_do)
+        return Question(column, "response_b", prompt | {"response_a": response, "response_b": column})
+    if not sides and not response and name.role in ("response", "reference"):
+        return Question(column, "reference_answer", {"reference_answer": column})
+    if name.role == "background" and table.has_sentences(column) and response and table.prompt:
+        return Question(column, "input", {"instruction": table.prompt, "input": column, "output": response})
+    if name.role == "annotator" and not name.side:
+        return Question(column, "annotator", {"annotator": column})
+    return _judgement(table, column) if response else None
+
+
+def _ask_about_comparison(
+    table: Table, column: str, sides: Mapping[str, str], prompt: dict[str, str], *, is_rating: bool
+) -> Question | None:
+    """Return the question about a column that may be a verdict, a rating or a further side-by-side response."""
+    name = table.names[column]
+    values = table.cells[column]
+    distinct = {str(value) for value in values}
+    if names_a_response(values, tuple(sides), tuple(sides.values())) or distinct in ({*sides}, {"1", "2"}):
+        return Question(column, "winner", {"winner": column})
+    if "winner" not in table.fields and name.role in ("label", "") and len(distinct) > 1 and _are_ratings(values):
+        first = "write it as a, b or tie"
+        return Question(column, "winner", {}, first)
+    if name.side in sides and is_rating and None not in map(number_or_none, values):
+        return Question(column, "score", {f"score_{name.side}": column}, more=" in which a higher number is better")
+    if name.says("score", "rank") and name.role not in ("fact", "annotator"):
+        return Question(column, "score", {}, t("give each response a column of its own, such as `{column} A`", column))
+    if name.role in ("", "response", "text", "model") and table.is_full_of_texts(column) and sides.keys() < {*LETTERS}:
+        columns = [*sides.values(), column]
+        responses = {f"response_{letter}": text for letter, text in zip(LETTERS, columns, strict=False)}
+        return Question(column, "response_c", prompt | responses)
+    return None
 
 
 def _are_ratings(values: Sequence[Any]) -> bool:
@@ -172,25 +175,31 @@ def _are_ratings(values: Sequence[Any]) -> bool:
 
 
 def _judgement(table: Table, column: str) -> Question | None:
-    """What a column may say of the only response, by its name or by its cells."""
-    name, values = table.names[column], table.cells[column]
-    points, ratings = [number_or_none(value) for value in values], _are_ratings(values)
-    few = ratings and len(set(points)) > 1 and {*points} <= _FEW_POINTS and not {*points} <= {0, 1}
+    """Return the question about a column that may be a score or a label of the only response."""
+    name = table.names[column]
+    values = table.cells[column]
+    are_ratings = _are_ratings(values)
     if name.says("score", "attribute", "against", "votes") or counts_down(column):
-        first = "" if ratings else "write it as numbers"
-        more = " in which a higher number is better" if counts_down(column) or name.says("against") else ""
-        more = " of the response" if table.is_of_prompt(column) else more
+        first = "" if are_ratings else "write it as numbers"
+        more = ""
+        if table.is_of_prompt(column):
+            more = " of the response"
+        elif counts_down(column) or name.says("against"):
+            more = " in which a higher number is better"
         return Question(column, "score", {"score": column}, first, more)
-    praised = any(
-        not {"good", "bad"}.isdisjoint(meanings(plain_name(str(value)))) for value in values
-    )  # `Status: approved`
-    if (
-        all(map(is_truth, values))
-        and len(set(map(str, values))) > 1
-        and None in points
-        and (praised or not name.says("fact"))
-    ):
+    points = {number_or_none(value) for value in values}
+    has_words = None in points
+    # `Status: approved`
+    has_quality_words = any(not {"good", "bad"}.isdisjoint(meanings(plain_name(str(value)))) for value in values)
+    are_booleans = all(map(is_truth, values)) and len(set(map(str, values))) > 1
+    if are_booleans and has_words and (has_quality_words or not name.says("fact")):
         return Question(column, "label", {"label": column})
-    in_words = None in points and scale_of(column, values) is not None
-    is_grade = few if name.says("mark") else (few or in_words) and not name.says("fact")
-    return Question(column, "score", {"score": column}) if is_grade else None
+    is_small_scale = are_ratings and len(points) > 1 and points <= _FEW_POINTS and not points <= {0, 1}
+    if name.says("mark"):
+        is_grade = is_small_scale
+    else:
+        is_verbal_scale = has_words and scale_of(column, values) is not None
+        is_grade = (is_small_scale or is_verbal_scale) and not name.says("fact")
+    if is_grade:
+        return Question(column, "score", {"score": column})
+    return None

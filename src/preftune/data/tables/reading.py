@@ -1,4 +1,4 @@
-"""What each column of a table is: decided once, by the names of the columns and by what is in them."""
+"""Infer which columns of a table are the prompt and the responses, from the column names and the cells."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ _PAIRS = (
     ("newer", "bad"),
     ("", "bad"),
 )
-"""Qualities of the better and of the worse one of two columns; "" is a plain `answer`."""
+"""The qualities of the better and the worse of two columns; "" is a plain `answer`."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableReading:
-    """What the columns are: {field: column}. This is also what `--columns` takes, and what runs and tasks remember."""
+    """The inferred mapping {field: column}. This is also what `--columns` takes, and what runs and tasks store."""
 
     columns: Columns = field(default_factory=dict)
     unclear: tuple[str, ...] = ()
-    """Columns with texts that may be further responses: nothing says what they are."""
+    """Unidentified text columns that may be further responses."""
     verdict: str = ""
-    """What the user called the column with the verdict, also with what its numbers mean: `Preference (1 = a, 5 = b)`."""
+    """The user's name for the verdict column, including any legend: `Preference (1 = a, 5 = b)`."""
 
     @property
     def texts(self) -> list[str]:
@@ -60,123 +60,135 @@ class TableReading:
         alpaca = "instruction" in self.columns
         if "chosen" in responses:
             return "alpaca-preference" if alpaca else "trl-preference"
-        return "two-responses" if len(responses) > 1 else "alpaca" if alpaca else "trl-completion"
+        if len(responses) > 1:
+            return "two-responses"
+        return "alpaca" if alpaca else "trl-completion"
 
     @property
     def in_names(self) -> Mapping[str, str]:
-        """What the names of columns say of all rows: the models of responses, and what the numbers of a verdict mean."""
-        named = {
-            field.removeprefix("response_"): column
-            for field, column in self.columns.items()
-            if field.startswith("response_")
-        }
+        """Values for every row that come from column names: the models of responses, and the legend of a verdict."""
+        responses = _response_columns_by_side(self.columns)
         verdict = self.verdict or self.columns.get("winner", "")
-        return ({"winner_column": verdict} if legend(verdict, tuple(named), tuple(named.values())) else {}) | {
-            f"model_{side}": column
-            for side, column in named.items()
-            if f"model_{side}" not in self.columns and (may_be_model(column) or not read_name(column).side)
-        }
+        values = {}
+        if legend(verdict, tuple(responses), tuple(responses.values())):
+            values["winner_column"] = verdict
+        for side, column in responses.items():
+            if f"model_{side}" not in self.columns and (may_be_model(column) or not read_name(column).side):
+                values[f"model_{side}"] = column
+        return values
 
     @property
     def about(self) -> str:
-        """What a no means where only one of two responses was asked about, or a question where nothing says which column is better."""
-        if len(asked := [column for field, column in self.columns.items() if field.startswith("votes_")]) == 1:
-            return t("A no in {column!r} says that the other response is better.", asked[0])
-        first, second = self.columns.get("response_a", ""), self.columns.get("response_b", "")
-        said = Counter(field.partition("_")[0].partition(".")[0] for field in self.columns)
-        judged = any(
-            said[what] > (what in ("score", "rank", "label")) for what in _JUDGED
-        )  # a rating of one response compares none
-        if not first or judged or "response_c" in self.columns:
+        """A notice if a yes/no column covers only one of two responses, or if nothing says which column is better."""
+        vote_columns = [column for field, column in self.columns.items() if field.startswith("votes_")]
+        if len(vote_columns) == 1:
+            return t("A no in {column!r} says that the other response is better.", vote_columns[0])
+        first = self.columns.get("response_a", "")
+        second = self.columns.get("response_b", "")
+        if not first or _compares_responses(self.columns) or "response_c" in self.columns:
             return ""
-        in_words = not any(
-            read_name(column).side or is_model(column) for column in (first, second)
-        )  # `friendly answer` and `dry answer`
+        # `friendly answer` and `dry answer`
+        in_words = not any(read_name(column).side or is_model(column) for column in (first, second))
         if not (in_words or read_name(first).qualities or read_name(second).qualities):
             return ""
         prompt = {field: column for field, column in self.columns.items() if field in PROMPTS}
-        options = [{**prompt, "chosen": one, "rejected": two} for one, two in ((first, second), (second, first))]
+        options = _both_orders(prompt, first, second)
         better, other = map(as_option, options)
-        text = "Nothing says whether {first!r} or {second!r} is better. If it is {first!r}, add {better}; if it is {second!r}, add {other}."
+        text = (
+            "Nothing says whether {first!r} or {second!r} is better. "
+            "If it is {first!r}, add {better}; if it is {second!r}, add {other}."
+        )
         return Note(t(text, first, second, better, other), *options)
 
     def is_complete(self, *, prompts: bool) -> bool:
-        """Whether it has a prompt, and a response unless only `prompts` are needed."""
-        return (
-            not PROMPTS.isdisjoint(self.columns)
-            and (prompts or not self.unclear)
-            and (prompts or any(map(is_response, self.columns)))
-        )
+        """Return whether it has a prompt and, unless only `prompts` are needed, a response and no unclear columns."""
+        if PROMPTS.isdisjoint(self.columns):
+            return False
+        return prompts or (not self.unclear and any(map(is_response, self.columns)))
 
 
 _JUDGED = frozenset({"winner", "loser", "score", "rank", "votes", "label"})
 
 
+def _compares_responses(columns: Columns) -> bool:
+    """Return whether the mapping has a verdict, or annotations of several responses. A single rating compares none."""
+    counts = Counter(field.partition("_")[0].partition(".")[0] for field in columns)
+    for kind in _JUDGED:
+        needed = 2 if kind in ("score", "rank", "label") else 1
+        if counts[kind] >= needed:
+            return True
+    return False
+
+
+def _response_columns_by_side(columns: Columns) -> dict[str, str]:
+    return {field.removeprefix("response_"): column for field, column in columns.items() if field.startswith("response_")}
+
+
+def _both_orders(columns: Columns, first: str, second: str) -> list[Columns]:
+    """Return the mapping with `first` as chosen and `second` as rejected, and the other way round."""
+    return [{**columns, "chosen": first, "rejected": second}, {**columns, "chosen": second, "rejected": first}]
+
+
 def read_table(rows: Sequence[Mapping[str, Any]], named: Columns) -> TableReading:
-    """What the columns are, for a table that begins with these rows. `named` are those that the user named: they stay what they are."""
+    """Infer the fields of a table's columns from its first rows. `named` is the user's mapping, which is kept."""
     table = Table(rows, named)
     if not named:
         system = [column for column, name in table.free.items() if name.words in (("system",), ("system", "prompt"))]
-        table.take({"system": system[0]} if system else {})
+        table.take_first("system", system)
     find_responses(table)
     find_prompt(table)
     if not any(map(is_response, table.fields)):
         _find_the_only_response(table)
-    shown = [column for column in table.free if table.has_pictures(column)]
-    if len(shown) == 1 and any(
-        map(is_response, table.fields)
-    ):  # a picture beside a question and its answers belongs to the question
-        table.take({"images": shown[0]})
-    if sides := {
-        field.removeprefix("response_"): column
-        for field, column in table.fields.items()
-        if field.startswith("response_")
-    }:
+    images = [column for column in table.free if table.has_pictures(column)]
+    if len(images) == 1 and any(map(is_response, table.fields)):
+        table.take({"images": images[0]})  # an image next to a question and its answers belongs to the question
+    sides = _response_columns_by_side(table.fields)
+    if sides:
         judgements.of_several(table, sides)
-    texts = [
+    if named or sides:
+        return TableReading(table.fields)
+    unclear = [
         column for column, name in table.free.items() if name.role in ("", "text") and table.is_full_of_texts(column)
     ]
-    return TableReading(table.fields, () if named or sides else tuple(texts))
+    return TableReading(table.fields, tuple(unclear))
 
 
 def is_response(field: str) -> bool:
+    """Return whether a field holds the text of a response."""
     return field in ("completion", "output", "chosen", "rejected") or field.startswith("response_")
 
 
 @lru_cache
 def side_by_side(columns: tuple[str, ...]) -> tuple[Columns, Columns]:
-    """The columns with several responses, and those with their models, by their names alone: {side: column}."""
+    """Return the side-by-side response columns and their model columns as {side: column}, from the names alone."""
     table = Table([dict.fromkeys(columns, "a text")], {})
     responses = _by_side(table) or {}
     table.take({f"response_{side}": column for side, column in responses.items()})
     if responses:
         judgements.of_several(table, responses)
-    return responses, {side: column for side in responses if (column := table.fields.get(f"model_{side}"))}
+    models = {side: table.fields.get(f"model_{side}") for side in responses}
+    return responses, {side: column for side, column in models.items() if column}
 
 
 def looks_like_a_row(columns: Sequence[str]) -> bool:
-    """Whether the names of the columns are rather the first row: a question, or whole sentences."""
-    asks = any(
-        re.search(r"[?!。？！]\s*$|\s\S+\s\S+\.\s*$", name) for name in columns[:2]
-    )  # `No.` and `Cust. no.` are names
-    return (asks or any(len(name) > 60 for name in columns)) and not side_by_side(tuple(columns))[0]
+    """Return whether the column names look like a data row: a question, or whole sentences."""
+    # `No.` and `Cust. no.` are names.
+    has_sentence = any(re.search(r"[?!。？！]\s*$|\s\S+\s\S+\.\s*$", name) for name in columns[:2])
+    return (has_sentence or any(len(name) > 60 for name in columns)) and not side_by_side(tuple(columns))[0]
 
 
 # --- responses ---------------------------------------------------------------------------------------------------------------------------
 
 
 def find_responses(table: Table) -> None:
-    """Several responses in a row: by side, as a verdict calls them, by model, or a better and a worse one."""
+    """Assign several response columns: by side, by the names in a verdict, by model, or as better and worse."""
     if any(map(is_response, table.fields)):
         return
     in_verdicts = {
         plain_name(str(cell)) for column in table.free if table.names_columns(column) for cell in table.cells[column]
     }
-    of_model = lambda column, name: (
-        name.role in ("", "response", "text", "model") and is_model(column) and table.has_texts(column)
-    )
     several = [
-        column for column, name in table.free.items() if plain_name(column) in in_verdicts or of_model(column, name)
+        column for column in table.free if plain_name(column) in in_verdicts or _has_model_responses(table, column)
     ]
     if by_side := _by_side(table):
         table.take({f"response_{side}": column for side, column in by_side.items()})
@@ -186,22 +198,31 @@ def find_responses(table: Table) -> None:
         _better_and_worse(table)
 
 
+def _has_model_responses(table: Table, column: str) -> bool:
+    role = table.names[column].role
+    return role in ("", "response", "text", "model") and is_model(column) and table.has_texts(column)
+
+
 def _by_side(table: Table) -> dict[str, str] | None:
-    """Columns that differ in a letter or a number alone: `Answer A` and `Answer B`, `Draft 1` and `Draft 2`."""
+    """Find columns that differ only in a letter or a number: `Answer A` and `Answer B`, `Draft 1` and `Draft 2`."""
     groups: dict[tuple[str, ...], dict[str, str]] = {}
     for column, name in table.free.items():
         if name.side:
             groups.setdefault(name.base, {}).setdefault(name.side, column)
-    ranked = [(rank, group) for group in groups.values() if (rank := _are_responses(table, group)) is not None]
+    ranked = []
+    for group in groups.values():
+        priority = _are_responses(table, group)
+        if priority is not None:
+            ranked.append((priority, group))
     if not ranked:
         return None
-    _, group = min(ranked, key=lambda found: found[0])
+    _, group = min(ranked, key=lambda entry: entry[0])
     order = next(order for order in SIDES if set(order[: len(group)]) == set(group))
     return {side: group[side] for side in order[: len(group)]}
 
 
 def _are_responses(table: Table, group: Mapping[str, str]) -> int | None:
-    """How clearly columns of this kind are responses, the clearest first; None if they are none."""
+    """Return how clearly a group of columns holds responses, with 0 as the clearest; None if it does not."""
     if len(group) < 2 or not any(set(order[: len(group)]) == set(group) for order in SIDES):
         return None
     name = table.names[next(iter(group.values()))]
@@ -215,7 +236,11 @@ def _are_responses(table: Table, group: Mapping[str, str]) -> int | None:
     ):
         return None  # letters beside an answer are something else
     some_texts = any(map(table.may_be_texts, group.values()))
-    if some_texts and (all(map(table.differ, group.values())) if name.role == "model" else name.says("assistant")):
+    if name.role == "model":
+        is_model_output = all(map(table.differ, group.values()))
+    else:
+        is_model_output = name.says("assistant")
+    if some_texts and is_model_output:
         return 2
     if some_texts and not name.base:
         return 3
@@ -225,23 +250,27 @@ def _are_responses(table: Table, group: Mapping[str, str]) -> int | None:
 
 
 def _better_and_worse(table: Table) -> None:
-    """Two columns whose names say which one has the better responses; two others are responses that nobody has compared."""
-    said = {column: quality for column in table.free if (quality := _quality(table, column)) is not None}
-    if len(said) != 2 or not _prompts(table, said):
+    """Assign two response columns: as chosen and rejected if their names say which is better, else side by side."""
+    qualities = {}
+    for column in table.free:
+        quality = _quality(table, column)
+        if quality is not None:
+            qualities[column] = quality
+    if len(qualities) != 2 or not _prompts(table, qualities):
         return
-    first, second = said
-    if {*said.values()} == {"good", ""}:
-        return  # a `correct answer` beside an `answer` may be the solution
-    known = [pair for pair in ((first, second), (second, first)) if (said[pair[0]], said[pair[1]]) in _PAIRS]
-    table.take(
-        dict(zip(("chosen", "rejected"), known[0], strict=True))
-        if known
-        else {"response_a": first, "response_b": second}
-    )
+    if {*qualities.values()} == {"good", ""}:
+        return  # a `correct answer` next to an `answer` may be the solution
+    first, second = qualities
+    if (qualities[first], qualities[second]) in _PAIRS:
+        table.take({"chosen": first, "rejected": second})
+    elif (qualities[second], qualities[first]) in _PAIRS:
+        table.take({"chosen": second, "rejected": first})
+    else:
+        table.take({"response_a": first, "response_b": second})
 
 
 def _quality(table: Table, column: str) -> str | None:
-    """What the name says of the responses in a column; None if it has none."""
+    """Return the quality that a column's name gives its responses ("" for none); None if it holds no responses."""
     name = table.names[column]
     if name.role not in ("response", "text", "winner", "loser", "label", "") or (name.qualities and name.says("model")):
         return None
@@ -251,17 +280,19 @@ def _quality(table: Table, column: str) -> str | None:
         return None  # the right answer, to compare with, or a verdict
     if name.role in ("winner", "label") and not table.differ(column):
         return None  # a few words that say which response is better
-    sure = name.qualities & {"good", "bad"} or name.qualities  # a `new good answer` is good
+    qualities = name.qualities & {"good", "bad"} or name.qualities  # a `new good answer` is good
     if name.denied:
-        return "bad" if sure == {"good"} else None
-    return next(iter(sure), "") if len(sure) < 2 else None
+        return "bad" if qualities == {"good"} else None
+    if len(qualities) > 1:
+        return None
+    return next(iter(qualities), "")
 
 
 def _find_the_only_response(table: Table) -> None:
-    """The column with a response of each row."""
+    """Assign the response column of a table with one response per row, by the first heuristic that matches."""
     asked = read_name(table.fields.get("prompt", "")).words
     is_chat = bool(asked) and all("user" in meanings(word) for word in asked)
-    ways: tuple[Callable[[str, ColumnName], bool], ...] = (
+    heuristics: tuple[Callable[[str, ColumnName], bool], ...] = (
         lambda column, name: name.role == "response" and bool(table.cells[column]) and not name.says("reference"),
         lambda column, name: name.words == ("a",) and asked == ("q",),
         lambda column, name: (
@@ -272,18 +303,21 @@ def _find_the_only_response(table: Table) -> None:
         lambda column, name: is_model(column) and table.has_sentences(column),
         lambda column, name: table.has_pictures(column),
     )
-    known = next(
-        filter(None, ([column for column, name in table.free.items() if fits(column, name)] for fits in ways)), []
-    )
-    if len(known) > 1:
-        plain = [column for column in known if not table.names[column].unknown and not table.names[column].qualities]
-        known = plain if len(plain) == 1 else known
-    if len(known) == 1:
-        table.take({"output" if "instruction" in table.fields else "completion": known[0]})
+    candidates: list[str] = []
+    for fits in heuristics:
+        candidates = [column for column, name in table.free.items() if fits(column, name)]
+        if candidates:
+            break
+    if len(candidates) > 1:  # then only a single plainly named one is clear
+        names = table.names
+        candidates = [column for column in candidates if not names[column].unknown and not names[column].qualities]
+    if len(candidates) == 1:
+        field = "output" if "instruction" in table.fields else "completion"
+        table.take({field: candidates[0]})
 
 
 def _speaks(table: Table, column: str) -> bool:
-    """Whether a column has what an assistant said; others called `Agent` have names."""
+    """Return whether a column holds an assistant's messages. A column `Agent` may hold staff names instead."""
     return table.names[column].says("assistant") and not (table.names[column].says("staff") and table.has_names(column))
 
 
@@ -291,6 +325,7 @@ def _speaks(table: Table, column: str) -> bool:
 
 
 def find_prompt(table: Table) -> None:
+    """Assign the prompt column, or Alpaca's `instruction` and `input`, if it is unambiguous."""
     if not {"prompt", "question", "instruction", "messages", "conversations"}.isdisjoint(table.fields):
         return
     parts = {
@@ -298,12 +333,14 @@ def find_prompt(table: Table) -> None:
     }
     if len(parts) == 2:
         table.take(parts)
-    elif len(found := _prompts(table, ())) == 1:
-        table.take({"prompt": found[0]})
+        return
+    candidates = _prompts(table, ())
+    if len(candidates) == 1:
+        table.take({"prompt": candidates[0]})
 
 
 def _prompts(table: Table, without: Iterable[str]) -> list[str]:
-    """The columns that may be the prompt, as sure as any is: by name, else by what is in them."""
+    """Return the likeliest prompt columns: by name, or else by their cells."""
     free = {column: name for column, name in table.free.items() if column not in without and table.may_be_texts(column)}
     spoken = ("text", "") if any(_speaks(table, column) for column in table.names) else ("text",)
     by_name = [
@@ -315,28 +352,27 @@ def _prompts(table: Table, without: Iterable[str]) -> list[str]:
         for column, name in free.items()
         if name.role in ("", "text") and len(table.cells[column]) > 2 and table.asks(column)
     ]
-    pictures = [column for column in free if table.has_pictures(column)]
+    images = [column for column in free if table.has_pictures(column)]
     background = [column for column, name in free.items() if name.role == "background" and table.has_sentences(column)]
     alone = [
         column
         for column in table.names
         if len(table.names) == 1 and table.has_texts(column) and not looks_like_a_row([column])
     ]
-    found = next(filter(None, (by_name, asking, plain, background, pictures, alone)), [])
-    asking = [column for column in found if table.asks(column)]
-    return asking if len(found) > 1 and len(asking) == 1 else found
+    candidates = by_name or asking or plain or background or images or alone
+    with_questions = [column for column in candidates if table.asks(column)]
+    if len(with_questions) == 1:
+        return with_questions
+    return candidates
 
 
-# --- what to say where it is not clear ---------------------------------------------------------------------------------------------------
+# --- suggestions for unclear tables ---
 
 
 def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
-    """The options that say what the columns are, the likeliest first. `COLUMN` is to be filled in."""
-    plain = [
-        {name: value for name, value in row.items() if isinstance(value, int | float)} | dict(_texts(row))
-        for row in rows
-    ]
-    table = Table(plain, {})
+    """Suggest `--columns` options, the likeliest first. `COLUMN` is a placeholder for the user to fill in."""
+    flat_rows = [_flatten_row(row) for row in rows]
+    table = Table(flat_rows, {})
     find_responses(table)
     find_prompt(table)
     free = {column: name for column, name in table.free.items() if name.role not in ("fact", "time", "system")}
@@ -345,54 +381,88 @@ def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
         for column, name in free.items()
         if not (name.says("user", "assistant") and table.has_names(column))
     }
-    near = lambda *roles: next((column for column, name in free.items() if name.role in roles), "COLUMN")
-    whole = [column for column in free if table.is_full_of_texts(column) and "." not in column]
-    short = [column for column, name in free.items() if not name.role and table.has_texts(column) and "." not in column]
+    top_level = {column: name for column, name in free.items() if "." not in column}
+    long_texts = [column for column in top_level if table.is_full_of_texts(column)]
+    short_texts = [column for column, name in top_level.items() if not name.role and table.has_texts(column)]
     if table.fields.keys().isdisjoint(PROMPTS):
-        may_ask = whole or ([] if table.fields else short)
-        asking = [column for column in may_ask if table.asks(column)] or (
-            may_ask if len(may_ask) > 1 or table.fields else []
-        )
-        table.take({"prompt": asking[0] if asking else near("background")})
-    having = [row for row, texts in zip(rows, plain, strict=True) if table.prompt in texts]
-    if 0 < len(having) < len(rows):  # the others are events of another kind
-        return f"{proposals(having)} --on-error skip"
+        likely = _guess_prompt_columns(table, long_texts, short_texts)
+        table.take_first("prompt", [*likely, _first_with_role(free, "background")])
+    with_prompt = [row for row, flat in zip(rows, flat_rows, strict=True) if table.prompt in flat]
+    if 0 < len(with_prompt) < len(rows):  # the others are events of another kind
+        return f"{proposals(with_prompt)} --on-error skip"
     if any(map(is_response, table.fields)):
         return _with_judgements(table, rows)
-    said = [column for column in whole if column not in table.fields.values()]
-    said = said or [column for column in short if column not in table.fields.values()]
-    if not 1 < len(said) <= len(LETTERS):
-        likely = [*(column for column, name in free.items() if name.role == "response" and "." not in column), *said]
+    texts = [column for column in long_texts if column not in table.fields.values()]
+    texts = texts or [column for column in short_texts if column not in table.fields.values()]
+    if not 1 < len(texts) <= len(LETTERS):
+        likely = [column for column, name in top_level.items() if name.role == "response"]
+        likely += texts
         likely += [
             column for column, name in free.items() if name.says("response") and column.endswith((".text", ".content"))
         ]
-        table.take({"completion": likely[0] if likely else near("response", "reference", "label")})
+        table.take_first("completion", [*likely, _first_with_role(free, "response", "reference", "label")])
         return _with_judgements(table, rows)
-    first, second = said[:2]
-    better = [
-        as_option({**table.fields, "chosen": one, "rejected": two}) for one, two in ((first, second), (second, first))
-    ]
-    table.take({f"response_{letter}": column for letter, column in zip(LETTERS, said, strict=False)})
+    first, second = texts[:2]
+    better, other = map(as_option, _both_orders(table.fields, first, second))
+    table.take({f"response_{letter}": column for letter, column in zip(LETTERS, texts, strict=False)})
+    option = _with_judgements(table, rows)
+    if len(texts) > 2:
+        return option
     more = ", or if {first!r} has the better responses {option}, or if it is {second!r} {other}"
-    return _with_judgements(table, rows) + (t(more, first, better[0], second, better[1]) if len(said) == 2 else "")
+    return option + t(more, first, better, second, other)
+
+
+def _flatten_row(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the row's numbers, and all its nested texts by their paths."""
+    numbers = {name: value for name, value in row.items() if isinstance(value, int | float)}
+    return numbers | dict(_texts(row))
+
+
+def _first_with_role(names: Mapping[str, ColumnName], *roles: str) -> str:
+    return next((column for column, name in names.items() if name.role in roles), "COLUMN")
+
+
+def _guess_prompt_columns(table: Table, long_texts: list[str], short_texts: list[str]) -> list[str]:
+    """Return the text columns that may be the prompt, preferring those with questions."""
+    candidates = long_texts
+    if not candidates and not table.fields:
+        candidates = short_texts
+    with_questions = [column for column in candidates if table.asks(column)]
+    if with_questions:
+        return with_questions
+    if len(candidates) > 1 or table.fields:
+        return candidates
+    return []  # the only text is more likely the response
 
 
 def _with_judgements(table: Table, rows: Sequence[Mapping[str, Any]]) -> str:
-    """The option with the columns of a table, and with the only one that may say how good the responses are."""
-    asked = questions(table.fields, list(table.free), rows) if "COLUMN" not in table.fields.values() else ()
-    judging = (
-        line
-        for line in asked
-        if isinstance(line, Question) and line.columns and line.field in ("winner", "score", "label")
-    )
-    said = [line for line in judging if not table.is_of_prompt(line.column)]
+    """Format the table's mapping as an option, adding an annotation column if exactly one is plausible."""
     prompt = {field: column for field, column in table.fields.items() if field in PROMPTS}
-    return as_option({**prompt, **table.fields, **(said[0].columns if len(said) == 1 else {})})
+    columns = {**prompt, **table.fields}
+    if "COLUMN" in table.fields.values():
+        return as_option(columns)
+    annotations = [
+        line
+        for line in questions(table.fields, list(table.free), rows)
+        if isinstance(line, Question)
+        and line.columns
+        and line.field in ("winner", "score", "label")
+        and not table.is_of_prompt(line.column)
+    ]
+    if len(annotations) == 1:
+        columns.update(annotations[0].columns)
+    return as_option(columns)
 
 
 def _texts(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, str]]:
-    """All texts of a row with their paths, also inside of JSON as text; of lists only the first item, but whole conversations."""
-    value = inner if path and isinstance(value, str) and isinstance(inner := structure(value), Mapping) else value
+    """Yield (path, text) for all texts of a row, also inside JSON text.
+
+    Only the first item of a list is visited. A conversation counts as one text, that of its last turn.
+    """
+    if path and isinstance(value, str):
+        parsed = structure(value)
+        if isinstance(parsed, Mapping):
+            value = parsed
     if are_turns(value) and path:
         yield path, str(value[-1].get("content"))
     elif isinstance(value, str) and path:
@@ -412,7 +482,7 @@ _NUMBER = re.compile(r"\A\s*(?:(?:Question|Prompt|Frage|Q)\s*\d*\s*[:.)]|\d+\s*[
 
 
 class FormQuestion(NamedTuple):
-    """A prompt and its responses, which stand together in the name of a column."""
+    """A prompt and its responses, written together in the name of a column."""
 
     prompt: str
     responses: tuple[str, ...]
@@ -428,13 +498,16 @@ class FormQuestion(NamedTuple):
 
 def questions_in(columns: Iterable[str]) -> Mapping[str, FormQuestion]:
     """The columns whose names are questions with responses to choose from."""
-    return {name: question for name in columns if (question := _question(name)) is not None}
+    parsed = {name: _question(name) for name in columns}
+    return {name: question for name, question in parsed.items() if question is not None}
 
 
 def _question(name: str) -> FormQuestion | None:
     options = list(_OPTION.finditer(name))
-    prompt = _NUMBER.sub("", name[: options[0].start()] if options else "").strip()
-    if not prompt or len(options) < 2 or [option[1].lower() for option in options] != [*LETTERS[: len(options)]]:
+    if len(options) < 2:
+        return None
+    prompt = _NUMBER.sub("", name[: options[0].start()]).strip()
+    if not prompt or [option[1].lower() for option in options] != [*LETTERS[: len(options)]]:
         return None
     ends = [option.start() for option in options[1:]] + [len(name)]
     return FormQuestion(
@@ -443,6 +516,6 @@ def _question(name: str) -> FormQuestion | None:
 
 
 def as_votes(row: Mapping[str, Any], questions: Mapping[str, FormQuestion]) -> list[dict[str, Any]]:
-    """What one person chose, with a row for each question."""
+    """Split one respondent's row into one vote per question."""
     others = {name: value for name, value in row.items() if name not in questions}
     return [{**others, **question.row, "choice": row.get(name)} for name, question in questions.items()]

@@ -1,4 +1,4 @@
-"""What a verdict says: the number of the better response, from letters, numbers, sides, names of models, whole texts and words."""
+"""Parse preference verdicts: which response wins, from letters, numbers, sides, model names, whole texts or words."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from preftune.data.tables.names import LETTERS, SIDE_WORDS, cell_words, meanings
 from preftune.data.tables.values import is_missing, number_or_none
 
 _STRONGEST = 3.0
-"""How much better a response can be: that of a scale with seven steps."""
+"""The largest preference strength: that of a seven-point scale."""
 _NUMBERS = tuple("123456789")
 _PAIRS = (("left", "right"), ("l", "r"), ("first", "second"), ("one", "two"))
 _CALLED = frozenset({"response", "text", "model", "assistant"})
 _BESIDE = _CALLED | {"much", "filler"}
-"""What words around the name of a response mean, as in `Response A is much better`."""
+"""The meanings of words around the name of a response, as in `Response A is much better`."""
 _TIES, _BOTH_BAD, _BETTER, _WORSE = (cell_words(meaning) for meaning in ("tie", "both_bad", "better", "worse"))
 _EXPLAINED = re.compile(r"([+-]?\d+)\s*(?:[=:(–-]|means|is)\s*(.+?)\s*(?=[,;)/]|[+-]?\d+\s*[=:]|$)")
 """`1 = A much better`, in the name of a column."""
@@ -34,95 +34,141 @@ _ON_SCREEN = {"first", "second", "left", "right", "l", "r", "1", "2", "one", "tw
 
 
 def best(verdict: Any, names: tuple[str, ...], texts: tuple[str, ...], models: tuple[Any, ...]) -> int | None:
-    """Which response a verdict names: by its letter, number or side, its model, or its whole text; None for a tie.
+    """Return the index of the response that a verdict names by letter, number, side, model or text; None for a tie.
 
-    Raises RowError for a verdict with another or more than one meaning: 0 beside responses `a` and `b` can be the first one or a tie.
+    Raises RowError if it is unknown or ambiguous: for responses `a` and `b`, 0 can be the first one or a tie.
     """
-    said = str(int(verdict)) if isinstance(verdict, float) and verdict.is_integer() else str(verdict)
-    if judged := _OF_JUDGES.fullmatch(said):
-        said = "tie" if judged[1] == "C" and len(names) == 2 else judged[1]
-    word = plain_name(said.removesuffix(".0"))
-    if word in _TIES or word in _BOTH_BAD or (said == "-1" and names[0] == "0"):
+    text = _verdict_text(verdict, len(names))
+    word = plain_name(text.removesuffix(".0"))
+    if word in _TIES or word in _BOTH_BAD or (text == "-1" and names[0] == "0"):
         return None
-    by_model = [None if is_missing(model) else plain_name(str(model)) for model in models]
-    called = [name and _named(name) for name in by_model]  # `llama` for a column `llama answer`
-    for known, name in ((by_model, word), (called, word), (called, _named(word))):
-        if known.count(name) == 1:
-            return known.index(name)
-    if said.strip() in (whole := [text.strip() for text in texts]):
-        return whole.index(said.strip())
+    index = _match_model(word, models)
+    if index is not None:
+        return index
+    stripped_texts = [response.strip() for response in texts]
+    if text.strip() in stripped_texts:
+        return stripped_texts.index(text.strip())
     if len(names) == 2 and not _WORSE.isdisjoint(word.split("_")):
-        return None if (worse := worst(said, names, texts, models)) is None else 1 - worse
-    word = _named(word)
-    spellings = [names, LETTERS[: len(names)]]
-    if len(names) == 2:
-        spellings += _PAIRS
-    if names[0] != "0":
-        spellings.append(_NUMBERS[: len(names)])
-    for spelling in () if said.strip().startswith("-") else spellings:  # -2 is not the second response
-        if word in spelling:
-            return spelling.index(word)
-    if _is_tie(plain_name(said)):
+        loser = worst(text, names, texts, models)
+        return None if loser is None else 1 - loser
+    if not text.strip().startswith("-"):  # -2 is not the second response
+        index = _match_side(_named(word), names)
+        if index is not None:
+            return index
+    if _is_tie(plain_name(text)):
         return None
-    is_number = re.fullmatch(r"\s*[+-]?\d+(?:[.,]\d+)?\s*", said) is not None  # other numbers show that it is a scale
+    is_number = re.fullmatch(r"\s*[+-]?\d+(?:[.,]\d+)?\s*", text) is not None  # other numbers show that it is a scale
     raise RowError(
         "unclear_verdict" if is_number else "bad_verdict", f"{verdict!r}; the responses are {', '.join(names)}"
     )
 
 
+def _verdict_text(verdict: Any, count: int) -> str:
+    """Return a verdict on `count` responses as text. Of an LLM judge's answer, only the final `[[A]]` is kept."""
+    if isinstance(verdict, float) and verdict.is_integer():
+        return str(int(verdict))
+    text = str(verdict)
+    match = _OF_JUDGES.fullmatch(text)
+    if not match:
+        return text
+    if match[1] == "C" and count == 2:
+        return "tie"
+    return match[1]
+
+
+def _match_model(word: str, models: tuple[Any, ...]) -> int | None:
+    """Return the index of the only model that a normalised verdict names."""
+    full_names = [None if is_missing(model) else plain_name(str(model)) for model in models]
+    short_names = [name and _named(name) for name in full_names]  # `llama` for a column `llama answer`
+    for candidates, name in ((full_names, word), (short_names, word), (short_names, _named(word))):
+        if candidates.count(name) == 1:
+            return candidates.index(name)
+    return None
+
+
+def _match_side(word: str, names: tuple[str, ...]) -> int | None:
+    """Return the index of the response with this name, letter, position or number."""
+    spellings = [names, LETTERS[: len(names)]]
+    if len(names) == 2:
+        spellings += _PAIRS
+    if names[0] != "0":
+        spellings.append(_NUMBERS[: len(names)])
+    for spelling in spellings:
+        if word in spelling:
+            return spelling.index(word)
+    return None
+
+
 def worst(verdict: Any, names: tuple[str, ...], texts: tuple[str, ...], models: tuple[Any, ...]) -> int | None:
-    """Which response is the worst, as `A` or `A is worse` says it."""
+    """Return the index of the worst response, from a verdict such as `A` or `A is worse`; None for a tie."""
     words = plain_name(str(verdict)).split("_")
-    turned = "_".join("better" if word in _WORSE else word for word in words)
-    return best(verdict if _WORSE.isdisjoint(words) else turned, names, texts, models)
+    if not _WORSE.isdisjoint(words):
+        verdict = "_".join("better" if word in _WORSE else word for word in words)
+    return best(verdict, names, texts, models)
 
 
 def legend(column: str, names: tuple[str, ...], models: tuple[Any, ...]) -> dict[float, int | None]:
-    """What numbers say of two responses, as a column explains them: {1: 0, 5: 1} for `Preference (1 = A, 5 = B)`, and None for ties."""
-    said = dict[float, int | None]()
-    for number, meaning in _EXPLAINED.findall(column) if len(names) == 2 else ():
+    """Parse the legend in a column name for two responses: {1: 0, 5: 1} for `Preference (1 = A, 5 = B)`; None is a tie."""
+    if len(names) != 2:
+        return {}
+    winners: dict[float, int | None] = {}
+    for number, meaning in _EXPLAINED.findall(column):
         with suppress(RowError):
-            said[float(number)] = best(meaning, names, (), models)
-    return said if {0, 1} <= {*said.values()} else {}
+            winners[float(number)] = best(meaning, names, (), models)
+    return winners if {0, 1} <= {*winners.values()} else {}
 
 
 def towards_first(verdict: Any, legend: Mapping[float, int | None]) -> float | None:
-    """How far a number is from the middle of a scale, at most 3, where the first response is better; None for other verdicts."""
-    said, named = number_or_none(verdict), [number for number, which in legend.items() if which is not None]
-    if said is None or (said not in legend and not min(named) <= said <= max(named)):
+    """Return how far a number is from the middle of its scale, from -3 to 3, positive if the first response is better.
+
+    Return None if the verdict is not a number on the scale.
+    """
+    value = number_or_none(verdict)
+    if value is None:
         return None
-    far = (min(named) + max(named)) / 2 - said
-    far *= min(
-        1.0, 2 * _STRONGEST / (max(named) - min(named) or 1)
-    )  # a slider from 0 to 100 says no more than seven steps
-    return 0.0 if legend.get(said, 0) is None else far if legend[min(named)] == 0 else -far
+    decisive = [number for number, winner in legend.items() if winner is not None]
+    lowest = min(decisive)
+    highest = max(decisive)
+    if value not in legend and not lowest <= value <= highest:
+        return None
+    if legend.get(value, 0) is None:
+        return 0.0
+    distance = (lowest + highest) / 2 - value
+    distance *= min(1.0, 2 * _STRONGEST / (highest - lowest or 1))  # a 0-100 slider says no more than seven points
+    return distance if legend[lowest] == 0 else -distance
 
 
 def is_skip(said: Any) -> bool:
-    """Whether an answer says that there is none."""
+    """Return whether a verdict is missing or says that the item was skipped."""
     return is_missing(said) or plain_name(str(said)) in cell_words("skipped")
 
 
 def _named(verdict: str) -> str:
-    """The name of a response in a verdict: `a` of `better_reply_a` and `a_is_much_better`."""
-    verdict = _ARTICLE.sub("", verdict)
-    said = list(takewhile(lambda word: word not in cell_words("than"), verdict.split("_")))
-    if len(sides := _sides(said)) == 1 and not _BETTER.isdisjoint(said) and cell_words("not").isdisjoint(said):
+    """Extract the name of a response from a verdict: `a` from `better_reply_a` and `a_is_much_better`."""
+    words = _ARTICLE.sub("", verdict).split("_")
+    subject = list(takewhile(lambda word: word not in cell_words("than"), words))
+    sides = _sides(subject)
+    if len(sides) == 1 and not _BETTER.isdisjoint(subject) and cell_words("not").isdisjoint(subject):
         return next(iter(sides))  # whatever else it says: `B es un poco mejor`
-    is_name = lambda word: word in SIDE_WORDS or (meanings(word).isdisjoint(_BESIDE) and word not in cell_words("wins"))
-    said = verdict.split("_")
-    words = (
-        [*filter(is_name, said)] or [word for word in said if "response" not in meanings(word)] or said
-    )  # `ours`, `AI answer`
-    return "_".join([word for word in words if word != "one"] or words)  # `the first one`
+    name = [*filter(_may_be_name, words)]
+    if not name:  # `ours`, `AI answer`
+        name = [word for word in words if "response" not in meanings(word)] or words
+    return "_".join([word for word in name if word != "one"] or name)  # `the first one`
+
+
+def _may_be_name(word: str) -> bool:
+    return word in SIDE_WORDS or (meanings(word).isdisjoint(_BESIDE) and word not in cell_words("wins"))
 
 
 def _sides(words: Sequence[str]) -> set[str]:
-    """The names of responses in a sentence. An `a` in the middle is an article, unless it stands as in `Answer A is better`."""
-    is_name = lambda at: (
-        words[at] != "a" or at in (0, len(words) - 1) or not meanings(words[at - 1]).isdisjoint(_CALLED)
-    )
-    return {word for at, word in enumerate(words) if word in SIDE_WORDS and is_name(at)}
+    """Return the side words in a sentence. An `a` in the middle is an article, except as in `Answer A is better`."""
+    sides = set()
+    for index, word in enumerate(words):
+        is_inner_a = word == "a" and 0 < index < len(words) - 1
+        is_article = is_inner_a and meanings(words[index - 1]).isdisjoint(_CALLED)
+        if word in SIDE_WORDS and not is_article:
+            sides.add(word)
+    return sides
 
 
 def _is_tie(verdict: str) -> bool:
@@ -132,9 +178,11 @@ def _is_tie(verdict: str) -> bool:
 
 
 def ranks(ranking: str, names: tuple[str, ...]) -> list[int | None] | None:
-    """The rank of each response in a text such as `B > A = C`; None if it is no ranking."""
-    if len(names) > 2 and sorted(listed := plain_name(ranking).split("_")) == sorted(names) and not names[0].isdigit():
-        return [listed.index(name) + 1 for name in names]  # `B, A, C`; numbers may be the ranks of A, B and C
+    """Return the rank of each response in a text such as `B > A = C`; None if it is not a ranking."""
+    if len(names) > 2 and not names[0].isdigit():  # `B, A, C`; numbers may instead be the ranks of A, B and C
+        words = plain_name(ranking).split("_")
+        if sorted(words) == sorted(names):
+            return [words.index(name) + 1 for name in names]
     if not re.fullmatch(r"[^<>=]+(?:(?:>+|=+)[^<>=]+)+", ranking):
         return None
     places: dict[int | None, int] = {}
@@ -155,10 +203,11 @@ def on_screen(verdict: Any, names: tuple[str, ...], row: Mapping[str, Any]) -> b
 
 
 def compares(verdict: Any) -> bool:
-    """Whether a verdict says that a response is better, or that none is: `A is better`, `A > B`, `same`. `A` only names one."""
-    return re.search("[<>]", str(verdict)) is not None or not (_TIES | _BETTER | _WORSE).isdisjoint(
-        plain_name(str(verdict)).split("_")
-    )
+    """Return whether a verdict compares, as `A is better`, `A > B` and `same` do. `A` only names a response."""
+    if re.search("[<>]", str(verdict)):
+        return True
+    words = plain_name(str(verdict)).split("_")
+    return not (_TIES | _BETTER | _WORSE).isdisjoint(words)
 
 
 def is_both_bad(verdict: Any) -> bool:
@@ -170,14 +219,14 @@ def is_both_bad(verdict: Any) -> bool:
 def names_a_response(
     values: Sequence[Any], names: tuple[str, ...], models: tuple[str, ...] = (), *, digits: bool = False
 ) -> bool:
-    """Whether most values say which of these responses is better, as `A`, `A > B`, `tie`: the others may say a tie in words of their own.
+    """Return whether most values are verdicts on these responses, such as `A`, `A > B` or `tie`, and not all ties.
 
-    Numbers alone may be ratings: they count with `digits`.
+    The rest may be ties in free text. Numbers alone may be ratings, so they count only with `digits`.
     """
     if not digits and all(str(value).strip().isdigit() for value in values):
         return False
-    known = list[bool]()
+    is_decisive = list[bool]()  # one entry per value that can be parsed
     for value in values:
         with suppress(RowError):
-            known.append(ranks(str(value), names) is not None or best(value, names, (), models) is not None)
-    return any(known) and 2 * len(known) > len(values)
+            is_decisive.append(ranks(str(value), names) is not None or best(value, names, (), models) is not None)
+    return any(is_decisive) and 2 * len(is_decisive) > len(values)
