@@ -32,7 +32,10 @@ _RULE = re.compile(r"\s*:?---+:?\s*")
 _TOTAL = re.compile(rf"\s*(?:grand )?(?:{'|'.join(cell_words('totals'))})\s*[:：]?\s*[\d.,]*\s*", re.IGNORECASE)
 """The first cell of a spreadsheet's totals row."""
 _QUALTRICS = '{"ImportId"'
-"""The prefix of the cells in the third row of a Qualtrics export. Row two has the questions, row one short names such as `Q1`."""
+"""The prefix of the cells in the third row of a Qualtrics export.
+
+Row two has the questions, row one short names such as `Q1`.
+"""
 _SURVEYMONKEY = {"Open-Ended Response", "Response"}
 """The subheadings below the questions in a SurveyMonkey export."""
 _LONGEST_NAME = 100
@@ -110,8 +113,13 @@ def table(records: Iterable[Record], heading: int | None = None) -> Iterator[tup
         if len(cells) != len(names):
             yield line, RowError("broken_csv", f"{len(cells)} cells where the header has {len(names)}")
         else:
-            named = enumerate(zip(names, cells, strict=True), 1)
-            yield line, {name or unnamed(number): cell for number, (name, cell) in named if name or not _is_empty(cell)}
+            row = {}
+            for number, (name, cell) in enumerate(zip(names, cells, strict=True), 1):
+                if name:
+                    row[name] = cell
+                elif not _is_empty(cell):
+                    row[unnamed(number)] = cell
+            yield line, row
 
 
 def beginning(records: Iterable[Record]) -> list[Record]:
@@ -315,7 +323,10 @@ def _regular(text: str, delimiter: str) -> float:
 
 
 def _records(text: str, delimiter: str, quoting: int, above: int = 0) -> Iterator[tuple[int, list[str]]]:
-    """Yield each record's first line and its cells, skipping blank lines. `above` is the number of lines before `text`."""
+    """Yield each record's first line and its cells, skipping blank lines.
+
+    `above` is the number of lines before `text`.
+    """
     csv.field_size_limit(_LONGEST_CELL)
     header = text.lstrip().partition("\n")[0].split(delimiter)
     spaced = len(header) > 1 and all(name.startswith(" ") for name in header[1:])  # people type `prompt, answer`
@@ -347,7 +358,7 @@ def _with_double_quotes(text: str, delimiter: str) -> str:
 
 
 def _is_regular(text: str, delimiter: str) -> bool:
-    """Whether the quotes follow the rules of CSV, and all records have as many cells as the first one."""
+    """Return whether the quotes follow the rules of CSV, and all records have as many cells as the first one."""
     try:
         records = [cells for _, cells in _records(text, delimiter, csv.QUOTE_MINIMAL)]
     except _BadQuote:

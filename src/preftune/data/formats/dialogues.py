@@ -89,7 +89,7 @@ def _judgements(answers: Sequence[Mapping[str, Any]], columns: Columns) -> set[s
     return named | {*of_one(Table(answers, {})).columns.values()}
 
 
-# --- prompts that are written once, above the rows of their further responses --------------------------------------------------
+# --- prompts that are written once, above the rows of their further responses -----------------------------------------
 
 
 def _with_prompts_above(table: Sequence[Mapping[str, Any]], columns: Columns) -> str | None:
@@ -124,7 +124,7 @@ def _filled(rows: Iterator[SourceRow], column: str) -> Iterator[SourceRow]:
         yield SourceRow(where, row)
 
 
-# --- the rows of a conversation and their order ---------------------------------------------------------------------------------
+# --- the rows of a conversation and their order -----------------------------------------------------------------------
 
 
 class _Places(NamedTuple):
@@ -202,7 +202,7 @@ def _order(turns: Sequence[SourceRow], places: _Places, dates: Dates) -> Sequenc
     return range(len(turns))
 
 
-# --- one turn in a row, as chat programs export them ----------------------------------------------------------------------------
+# --- one turn in a row, as chat programs export them ------------------------------------------------------------------
 
 
 def _trees(rows: Iterable[SourceRow]) -> Iterator[SourceRow]:
@@ -267,7 +267,9 @@ def _of_turns(
             }
             last_answer = max((index for index in answers if index <= end), default=end + 1)
             for turn in turns[last_answer : end + 1]:  # annotations of the last answer, such as a rating
-                others |= {name: value for name, value in turn.row.items() if name not in used and not is_missing(value)}
+                others |= {
+                    name: value for name, value in turn.row.items() if name not in used and not is_missing(value)
+                }
             yield SourceRow(turns[0].where, {**others, "messages": messages})
 
 
@@ -275,7 +277,7 @@ def _has_any_value(row: Mapping[str, Any], columns: Iterable[str]) -> bool:
     return not all(is_missing(row.get(column)) for column in columns)
 
 
-# --- a question and its answer in each row: `conversation_id, user, assistant` --------------------------------------------------
+# --- a question and its answer in each row: `conversation_id, user, assistant` ----------------------------------------
 
 
 def _user_and_assistant(rows: Sequence[Mapping[str, Any]], columns: Columns) -> tuple[str, str] | None:

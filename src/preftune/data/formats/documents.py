@@ -19,7 +19,10 @@ _OF_REQUESTS = ("system", "tools", "model")
 
 
 def rows_in(document: Mapping[str, Any], name: str) -> list[Any]:
-    """Return the rows of a JSON object, or the object itself as the only row. Raises UserError if it has several splits."""
+    """Return the rows of a JSON object, or the object itself as the only row.
+
+    Raises UserError if it has several splits.
+    """
     splits = [key for key, value in document.items() if key in _SPLITS and _are_rows(value)]
     if len(splits) > 1:
         what = t("the file has several splits: {splits}", ", ".join(splits))
@@ -127,7 +130,7 @@ def _body(part: Any) -> Mapping[str, Any]:
 
 
 def _message(reply: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the message in an API reply: OpenAI's only choice, Ollama's `message`, or for Anthropic the reply itself."""
+    """Return the message in an API reply: OpenAI's only choice, Ollama's `message`, or the reply (Anthropic)."""
     choices = reply.get("choices")
     if isinstance(choices, list) and len(choices) == 1 and isinstance(choices[0], Mapping):
         reply = choices[0]

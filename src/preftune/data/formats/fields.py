@@ -21,7 +21,7 @@ _SYSTEM = ("system", "system_prompt")
 
 
 def need(row: Row, *names: str) -> list[Any]:
-    """The values of these fields. Raises RowError if one is missing; null is a value."""
+    """Return the values of these fields. Raises RowError if one is missing; null is a value."""
     missing = [name for name in names if name not in row]
     if missing:
         raise RowError("missing_field", ", ".join(missing))
@@ -87,7 +87,10 @@ def example(row: Row, prompt: Prompt, responses: Sequence[Response], used: Seque
 
 
 def _in_context(row: Mapping[str, Any], prompt: Prompt) -> Prompt:
-    """Prepend the row's system text and history, unless the prompt has them. A plain prompt then becomes a user turn."""
+    """Prepend the row's system text and history, unless the prompt has them.
+
+    A plain prompt then becomes a user turn.
+    """
     system = text_in(row.get("system") or row.get("system_prompt"))
     history = row.get("history")
     earlier = _earlier_turns(history) if isinstance(history, list) else ()
@@ -236,5 +239,5 @@ def checked(record: Example, responses: bool = True, *, prompt: bool = True) -> 
 
 
 def blank(response: Response) -> bool:
-    """Whether the response has neither text nor a tool call."""
+    """Return whether the response has neither text nor a tool call."""
     return not response.text.strip() and "tool_calls" not in response.extra

@@ -41,7 +41,10 @@ _BOM = b"\xef\xbb\xbf"
 
 
 class SourceRow(NamedTuple):
-    """A row and its file:line. `row` is a RowError if it is unreadable, and an `Example` if the source holds records."""
+    """A row and its file:line.
+
+    `row` is a RowError if it is unreadable, and an `Example` if the source holds records.
+    """
 
     where: str
     row: Any
@@ -198,7 +201,7 @@ def as_row(value: Any) -> Any:
 
 
 def sound(value: Any) -> Any:
-    """The row if its strings are valid Unicode and it is not too large; else a RowError."""
+    """Return the row if its strings are valid Unicode and it is not too large; else a RowError."""
     try:
         written = json.dumps(value, ensure_ascii=False, default=str).encode("utf-8")
     except UnicodeEncodeError as error:
@@ -333,7 +336,7 @@ def arrow(path: Path, name: str) -> Iterator[SourceRow]:
 
 
 def _batches(batches: Iterable[Any], name: str) -> Iterator[SourceRow]:
-    """The rows of Arrow's record batches."""
+    """Return the rows of Arrow's record batches."""
     for number, row in enumerate((row for batch in batches for row in batch.to_pylist()), 1):
         yield SourceRow(f"{name}:row {number}", as_row(jsonable(row)))
 

@@ -38,7 +38,7 @@ from preftune.runs.hub import is_offline, is_reachable, way_on
 TABLES = (".csv", ".tsv", *WORKBOOKS)
 """Files with a header row."""
 SOURCES = {"feedback": "preftune.feedback.export:read_project"}
-"""Sources that are not files: maps the prefix in `feedback:FOLDER` to a function that takes the rest and returns records."""
+"""Sources other than files: maps the prefix in `feedback:FOLDER` to a function from the rest to records."""
 _PACKED = (".zip", ".tar", ".gz", ".tgz", ".bz2", ".xz", ".zst", ".7z", ".rar")
 BUNDLED = "sample:"
 _NAMED = 20
@@ -87,7 +87,10 @@ def sources(
 
 
 def sha256(files: Sequence[DataSource]) -> str:
-    """Return the SHA-256 of all files in order. Their lengths are included, so moving bytes between files changes it."""
+    """Return the SHA-256 of all files in order.
+
+    Their lengths are included, so moving bytes between files changes it.
+    """
     digest = hashlib.sha256()
     for file in files:
         size = 0
@@ -173,7 +176,10 @@ def top_of(path: Path, sheet: str | None = None, heading: int | None = None) -> 
 
 
 def is_data_name(name: str, *, alone: bool = True) -> bool:
-    """Return whether a file of this name can hold records. A .txt file counts only `alone`: in a folder most are notes."""
+    """Return whether a file of this name can hold records.
+
+    A .txt file counts only `alone`: in a folder most are notes.
+    """
     lowered = name.lower()
     return lowered.endswith((*SUFFIXES, *WORKBOOKS)) or (alone and lowered.endswith(TEXT))
 
@@ -191,7 +197,7 @@ def left_out(source: str) -> list[str]:
 
 
 def _files(folder: Path) -> dict[Path, str | None]:
-    """The data files of a directory with their splits."""
+    """Return the data files of a directory with their splits."""
     splits = {}
     for file in sorted(folder.rglob("*")):
         if not file.is_file() or file.name in _NOT_DATA:
@@ -258,7 +264,7 @@ def _split_of(path: Path) -> str | None:
 
 
 def bundled(text: str) -> Path:
-    """The file of a bundled sample."""
+    """Return the file of a bundled sample."""
     folder = Path(str(importlib.resources.files("preftune") / "data" / "sample"))
     path = folder / f"{text.removeprefix(BUNDLED)}.jsonl"
     if not path.is_file():

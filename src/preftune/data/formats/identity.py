@@ -1,4 +1,4 @@
-"""Which records and prompts are the same, and records of one prompt as one."""
+"""Content hashes of records and prompts, the train/held-out split by prompt, and merging records by prompt."""
 
 from __future__ import annotations
 
@@ -14,26 +14,32 @@ from preftune.language import plural, t
 
 
 def record_id(example: Example) -> str:
-    """16 hexadecimal digits that depend only on the prompt, the tools and the responses, in order."""
-    responses = [_with_extra([response.text], response.extra) if response.extra else response.text for response in example.responses]
+    """Return 16 hexadecimal digits that depend only on the prompt, the tools and the responses, in order."""
+    responses: list[Any] = []
+    for response in example.responses:
+        if response.extra:
+            responses.append(_with_extra([response.text], response.extra))
+        else:
+            responses.append(response.text)
     return digest([canonical(example), responses])
 
 
 def records_hash(examples: Iterable[Example]) -> str:
-    """A hash of records in their order, with what is said of the responses."""
+    """Return a hash of the records in order, including their ranks, labels, scores and comparisons."""
     hashed = hashlib.sha256()
     for example in examples:
         responses = [(response.rank, response.label, response.score) for response in example.responses]
-        comparisons = [(one.first, one.second, one.outcome, one.strength) for one in example.comparisons]
+        comparisons = [(pair.first, pair.second, pair.outcome, pair.strength) for pair in example.comparisons]
         hashed.update(repr((example.id, responses, comparisons)).encode())
     return hashed.hexdigest()
 
 
 def canonical(example: Example) -> Any:
-    """The prompt of a record and its tools as JSON data."""
-    prompt = example.prompt
-    whole = prompt if isinstance(prompt, str) else [_with_extra([turn.role, turn.content], turn.extra) for turn in prompt]
-    return [whole, list(example.tools)] if example.tools else whole
+    """Return the prompt of a record and its tools as JSON data."""
+    prompt: Any = example.prompt
+    if not isinstance(prompt, str):
+        prompt = [_with_extra([turn.role, turn.content], turn.extra) for turn in prompt]
+    return [prompt, list(example.tools)] if example.tools else prompt
 
 
 def _with_extra(texts: list[str], extra: Mapping[str, Any]) -> list[Any]:
@@ -41,15 +47,16 @@ def _with_extra(texts: list[str], extra: Mapping[str, Any]) -> list[Any]:
 
 
 def digest(value: Any) -> str:
-    """The first 16 hexadecimal digits of the SHA-256 of the value's canonical JSON."""
+    """Return the first 16 hexadecimal digits of the SHA-256 of the value's canonical JSON."""
     text = json.dumps(value, ensure_ascii=True, sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def prompt_key(example: Example) -> str:
-    """16 hexadecimal digits for the prompt. Whitespace around a turn is ignored, and a plain string equals one user turn.
+    """Return 16 hexadecimal digits for the prompt.
 
-    Facts in the system turn are none of it. A text without a prompt has a key of its own.
+    Whitespace around a turn and retrieved context in the system turn are ignored, and a plain string equals one user
+    turn. A text without a prompt has a separate key.
     """
     prompt = example.prompt
     if not prompt:
@@ -59,20 +66,22 @@ def prompt_key(example: Example) -> str:
 
 
 def has_facts(prompt: str | Sequence[Message]) -> bool:
-    """Whether facts stand in the system turn."""
+    """Return whether the system turn contains retrieved context."""
     return not isinstance(prompt, str) and bool(prompt) and FACTS in prompt[0].extra
 
 
 def without_facts(turns: Sequence[Message]) -> tuple[Message, ...]:
-    """The turns as they were before facts came into the system turn."""
+    """Return the turns as they were before retrieved context was added to the system turn."""
     if not has_facts(turns):
         return tuple(turns)
     before = turns[0].extra[FACTS]["before"]
-    return (*([Message("system", before)] if before else []), *turns[1:])
+    if before:
+        return (Message("system", before), *turns[1:])
+    return tuple(turns[1:])
 
 
 def lasting_id(example: Example) -> str:
-    """`record_id` of the same record without facts: it stays when the documents change and the responses do not."""
+    """Return the `record_id` without retrieved context, which stays the same when only the documents change."""
     if isinstance(example.prompt, str) or not has_facts(example.prompt):
         return record_id(example)
     turns = without_facts(example.prompt)
@@ -83,58 +92,67 @@ def lasting_id(example: Example) -> str:
 def split_by_prompt(
     examples: Iterable[Example], fraction: float, seed: int, key_of: Callable[[Example], str] = prompt_key
 ) -> tuple[list[Example], list[Example]]:
-    """(training, held-out) records: `fraction` of the prompts is held out with all records that share them, since these are dependent.
+    """Split into (training, held-out) records by prompt, since records that share a prompt are dependent.
 
-    At least one prompt goes to each side. The choice depends on the seed and the prompts, not on the order or number of rows.
-    Records with the same `key_of` count as one prompt.
+    `fraction` of the prompts is held out, and at least one prompt goes to each side. The choice depends on the seed and
+    the prompts, not on the order or number of rows. Records with the same `key_of` count as one prompt.
     """
     if not 0 < fraction < 1:
         raise UserError(t("the held-out fraction is {fraction}", fraction), fix="Give a number between 0 and 1")
     keyed = [(key_of(example), example) for example in examples]
     prompts = {key for key, _ in keyed}
     if len(prompts) < 2:
-        raise UserError(t("{n} different prompts are too few to hold some out", len(prompts)), fix="Set eval_data, or add prompts")
+        raise UserError(
+            t("{n} different prompts are too few to hold some out", len(prompts)), fix="Set eval_data, or add prompts"
+        )
     count = min(max(round(fraction * len(prompts)), 1), len(prompts) - 1)
     held = set(sorted(prompts, key=lambda key: hashlib.sha256(f"{seed}:{key}".encode()).digest())[:count])
-    return [example for key, example in keyed if key not in held], [example for key, example in keyed if key in held]
+    training = [example for key, example in keyed if key not in held]
+    held_out = [example for key, example in keyed if key in held]
+    return training, held_out
 
 
 def ranked_together(examples: Sequence[Example]) -> list[Example] | None:
-    """Tables with one ranked response in a row, as one record for each prompt and annotator; None for other records."""
+    """Merge rows with one ranked response each into one record per prompt and annotator; None for other records."""
     if not examples or any(len(example.responses) != 1 or example.responses[0].rank is None for example in examples):
         return None
     return together(examples)
 
 
 def about_rankings(rows: int, rankings: int) -> str:
-    """A line for the user about `ranked_together`."""
-    return plural("{rows:,} rows with ranks are {n} ranking.", "{rows:,} rows with ranks are {n:,} rankings.", rows, rankings)
+    """Return the notice about `merge_ranked_rows`."""
+    return plural(
+        "{rows:,} rows with ranks are {n} ranking.", "{rows:,} rows with ranks are {n:,} rankings.", rows, rankings
+    )
 
 
 def together(examples: Sequence[Example]) -> list[Example] | None:
-    """The records of each prompt and annotator as one; None if no prompt comes twice.
+    """Merge the records of each prompt and annotator into one; return None if no prompt repeats.
 
-    Each has one response, or is in another file than the others of its prompt, as the samples of several models.
+    Each record must have one response, or be in a different file from the others, as the samples of several models are.
     """
     same_prompt: dict[tuple[str, str | None], list[Example]] = {}
     for example in examples:
         same_prompt.setdefault((prompt_key(example), example.annotator), []).append(example)
     if len(same_prompt) == len(examples) or not all(map(_joinable, same_prompt.values())):
         return None
-    joined = (replace(rows[0], responses=tuple(one for row in rows for one in row.responses)) for rows in same_prompt.values())
-    return [replace(example, id=record_id(example)) for example in joined]
+    merged = []
+    for rows in same_prompt.values():
+        example = replace(rows[0], responses=tuple(response for row in rows for response in row.responses))
+        merged.append(replace(example, id=record_id(example)))
+    return merged
 
 
 def _joinable(rows: Sequence[Example]) -> bool:
-    """Whether nothing said of the responses is lost in one record: places and comparisons among some say nothing of the others."""
+    """Return whether merging loses no annotation. Ranks and comparisons within one row say nothing about the others."""
     if all(len(row.responses) == 1 for row in rows):
         return True
-    compared = any(row.comparisons or any(one.rank is not None for one in row.responses) for row in rows)
+    compared = any(row.comparisons or any(response.rank is not None for response in row.responses) for row in rows)
     return not compared and len({row.where.rpartition(":")[0] for row in rows}) == len(rows)
 
 
 def about_joined(before: Sequence[Example], joined: Sequence[Example]) -> str:
-    """A line for the user about `together`."""
+    """Return the notice about `merge_by_prompt`."""
     text = "{n:,} rows with one response each are {prompts:,} prompts whose responses are compared."
     if any(len(example.responses) != 1 for example in before):
         text = "{n:,} records of several files are {prompts:,} prompts whose responses are compared."

@@ -24,7 +24,7 @@ _HIGHEST_NEGATIVE_SCORE = 5
 
 
 def is_export(row: Row) -> bool:
-    """Whether the row is a chat with its tree of messages, or an entry of the feedback export."""
+    """Return whether the row is a chat with its tree of messages, or an entry of the feedback export."""
     history = _find_chat(row).get("history")
     return _is_feedback(row) or (isinstance(history, Mapping) and isinstance(history.get("messages"), Mapping))
 
@@ -34,7 +34,7 @@ def _is_feedback(row: Row) -> bool:
 
 
 def _find_chat(row: Row) -> Node:
-    """The object with `history`: the row itself in old exports, else under `chat` or `snapshot.chat.chat`."""
+    """Return the object with `history`: the row itself in old exports, else under `chat` or `snapshot.chat.chat`."""
     chat = row["snapshot"] if isinstance(row.get("snapshot"), Mapping) else row
     while isinstance(chat.get("chat"), Mapping):
         chat = chat["chat"]
@@ -85,7 +85,7 @@ def _record(row: Row, chat: Node, question: Any, responses: Sequence[Response]) 
 
 
 def _branch(nodes: Mapping[str, Node], last: Any) -> list[str]:
-    """The ids of the messages from the root to `last`."""
+    """Return the ids of the messages from the root to `last`."""
     keys: list[str] = []
     while last in nodes and last not in keys:
         keys.append(last)
@@ -112,7 +112,7 @@ def _is_rated(node: Node) -> bool:
 
 
 def _has_failed(node: Node) -> bool:
-    """Whether the request failed or gave no text. A rated answer counts all the same."""
+    """Return whether the request failed or gave no text. A rated answer counts all the same."""
     return bool(node.get("error") or not node.get("content")) and not _is_rated(node)
 
 

@@ -40,13 +40,13 @@ def own(row: Row) -> Example:
 
 
 def own_row(example: Example) -> dict[str, Any]:
-    """The record as JSON data, without default values and without `where`."""
+    """Return the record as JSON data, without default values and without `where`."""
     row = _adapter().dump_python(example, exclude_defaults=True, warnings=False)
     return {name: _with_lists(value) for name, value in row.items() if name != "where"}
 
 
 def _with_lists(value: Any) -> Any:
-    """The value with lists instead of tuples."""
+    """Return the value with lists instead of tuples."""
     if isinstance(value, Mapping):
         return {name: _with_lists(item) for name, item in value.items()}
     if isinstance(value, list | tuple):

@@ -23,13 +23,16 @@ _PAIR = ("chosen", "rejected")
 
 
 def trl_preference(row: Row) -> Example:
-    """Parse TRL's `prompt`, `chosen` and `rejected`, as strings or lists of messages. Messages may include the prompt."""
+    """Parse TRL's `prompt`, `chosen` and `rejected`, as strings or lists of messages.
+
+    Messages may include the prompt.
+    """
     prompt = prompt_of(row["prompt"]) if "prompt" in row else ()
     return _preferred(row, prompt, ("prompt", *_PAIR), *need(row, *_PAIR))
 
 
 def chat_preference(row: Row) -> Example:
-    """Parse ShareGPT and axolotl pairs: `conversations` or `messages`, with `chosen` and `rejected` as turns or strings."""
+    """Parse ShareGPT and axolotl pairs: `conversations` or `messages`, and responses as turns or strings."""
     field = "conversations" if "conversations" in row else "messages"
     turns, chosen, rejected = need(row, field, *_PAIR)
     prompt = messages(turns)
@@ -40,12 +43,15 @@ def chat_preference(row: Row) -> Example:
 
 
 def is_swift(row: Row) -> bool:
-    """Whether the row has ms-swift's rejected response."""
+    """Return whether the row has ms-swift's rejected response."""
     return any(row.get(name) for name in ("rejected_response", "rejected_messages"))
 
 
 def swift_preference(row: Row) -> Example:
-    """Parse an ms-swift pair. `messages` end with the chosen response; the other is `rejected_response` or ends `rejected_messages`."""
+    """Parse an ms-swift pair.
+
+    `messages` end with the chosen response; the other is `rejected_response` or ends `rejected_messages`.
+    """
     turns = need_list(row["messages"], "messages")
     rejected = row.get("rejected_response") or row.get("rejected_messages")
     used = ("messages", "rejected_response", "rejected_messages")
@@ -57,7 +63,7 @@ def swift_preference(row: Row) -> Example:
 
 
 def are_conversations(row: Row) -> bool:
-    """Whether `chosen` and `rejected` are conversations; `rejected` may have several. Nulls are ignored."""
+    """Return whether `chosen` and `rejected` are conversations; `rejected` may have several. Nulls are ignored."""
     conversations = [turns for name in _PAIR if row[name] is not None for turns in _alternatives(row[name])]
     return bool(conversations) and all(map(_is_turn_list, conversations))
 
@@ -104,5 +110,5 @@ def _alternatives(value: Any) -> list[Any]:
 
 
 def _alone(responses: list[Any]) -> bool:
-    """Whether these are responses without their prompts."""
+    """Return whether these are responses without their prompts."""
     return not any(isinstance(response, list) and len(response) > 1 for response in responses)

@@ -34,7 +34,7 @@ from preftune.data.tables.values import is_missing
 from preftune.errors import UserError
 from preftune.language import listed, t
 
-# --- which columns are used ---
+# --- which columns are used -------------------------------------------------------------------------------------------
 
 _ROWS = 20
 _Record = Callable[[Any], list[Example | Dropped]]
@@ -51,7 +51,9 @@ def about_turns(examples: Sequence[Example]) -> list[str]:
     )
     lines = []
     if later:
-        lines.append(t("Turns after the last response are left out, in {n:,} of {all:,} records.", later, len(examples)))
+        lines.append(
+            t("Turns after the last response are left out, in {n:,} of {all:,} records.", later, len(examples))
+        )
     if marked:
         lines.append(t("Assistant turns that are marked as not to be learned: {n:,}.", marked))
     return lines
@@ -151,7 +153,7 @@ def twice(columns: Account) -> str | None:
     return next((name for name, number in map(counted, unclear) if number > 1 and name in columns.used), None)
 
 
-# --- files to records --------------------------------------------------------------------------------------------------------------------
+# --- files to records -------------------------------------------------------------------------------------------------
 
 _ROWS_TO_RECOGNISE = 20
 _ROWS_TO_NAME = 5
@@ -237,7 +239,10 @@ def _read_file(
     before: ReadAs | None,
     revision: int,
 ) -> Dataset | None:
-    """Read one file, with an account of its columns; return None if it is empty. `before` is how it was read earlier."""
+    """Read one file, with an account of its columns; return None if it is empty.
+
+    `before` is how it was read earlier.
+    """
     join = chosen is None if before is None else before["reading"]["joined"]
     rows, join_notices = _open_rows(file, columns, join, limit)
     first = list(islice(rows, _ROWS_TO_RECOGNISE))

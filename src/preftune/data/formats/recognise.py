@@ -26,7 +26,7 @@ from preftune.data.tables.values import Scale, are_turns, is_missing, is_truth, 
 from preftune.errors import UserError
 from preftune.language import listed, t
 
-# --- column layouts of published datasets ---
+# --- column layouts of published datasets -----------------------------------------------------------------------------
 
 _ASKED = ("prompt", "question", "instruction", "input", "query", "problem", "context")
 _PAIRS = (
@@ -97,7 +97,7 @@ _SPELLINGS = {plain_name(name): name for name in reversed([*FIELDS, *_OF_LAYOUTS
 
 
 def is_known(name: str) -> bool:
-    """Whether a format knows a column of this name, in any spelling."""
+    """Return whether a format knows a column of this name, in any spelling."""
     if plain_name(name) in _SPELLINGS:
         return True
     parsed = read_name(name)
@@ -131,7 +131,7 @@ def spelled(row: Any) -> Any:
 
 
 def layout(rows: Sequence[Any], *, prompts: bool) -> Columns | None:
-    """The known layout that more than half of the rows have."""
+    """Return the known layout that more than half of the rows have."""
     layouts = LAYOUTS + _PROMPT_LAYOUTS if prompts else LAYOUTS
     votes = Counter(_index_of_first_fit(row, layouts) for row in rows)
     best, count = votes.most_common(1)[0]
@@ -248,7 +248,7 @@ def described_columns(file: str) -> Columns:
     return {}
 
 
-# --- the format of a file ----------------------------------------------------------------------------------------------------------------
+# --- the format of a file ---------------------------------------------------------------------------------------------
 
 _IMPORT = "Run `preftune feedback import FILE`, then use data=feedback:./feedback"
 DATA_SET = "this data set"
@@ -341,7 +341,7 @@ class Reading:
         return self.revision == legacy.LEGACY_REVISION
 
     def row(self, row: Any) -> Any:
-        """The row as the format expects it."""
+        """Return the row as the format expects it."""
         if isinstance(row, Mapping) and not _SEEN.isdisjoint(row):
             media = [name for name in row if name in _SEEN and row[name]]
             if media:
@@ -479,7 +479,7 @@ def _has_all(
 
 
 def _by_columns(table: TableReading, rows: Sequence[Any], lists: frozenset[str], form: Format | None = None) -> Reading:
-    """The reading of a table whose columns have fields."""
+    """Return the reading of a table whose columns have fields."""
     form = form or (FORMATS | PROMPT_FORMATS)[table.format]
     if table.format in ("trl-completion", "alpaca"):
         judgements = of_one(Table(rows, table.columns))
@@ -489,7 +489,7 @@ def _by_columns(table: TableReading, rows: Sequence[Any], lists: frozenset[str],
 
 
 def _with_nested(row: Any, columns: Iterable[str]) -> Any:
-    """Add a column for each nested path in `columns`, such as `feedback.rating`; it is None if the row lacks the path."""
+    """Add a column for each nested path in `columns`, such as `feedback.rating`; None if the row lacks it."""
     if not isinstance(row, Mapping):
         return row
     nested: dict[str, Any] = {column: None for column in columns if "." in column and column not in row}
@@ -532,7 +532,7 @@ def formats(*, prompts: bool) -> dict[str, Format]:
 
 
 def named(name: str, *, prompts: bool = False) -> Format:
-    """The format of this name. Raises UserError with the nearest names."""
+    """Return the format of this name. Raises UserError with the nearest names."""
     known = formats(prompts=prompts)
     if name in known:
         return known[name]
@@ -557,7 +557,9 @@ def _explain_unknown_format(rows: Sequence[Any], typed: Sequence[Any], where: st
     """Return the most helpful error for rows that have no known format."""
     objects = [row for row in typed if isinstance(row, Mapping) and row]
     if not objects:
-        return UserError("no row is a JSON object with fields", where=where, fix='Write each row as {"field": value, ...}')
+        return UserError(
+            "no row is a JSON object with fields", where=where, fix='Write each row as {"field": value, ...}'
+        )
     if any(tool_of(row) not in ("", DATA_SET) for row in objects):
         return UserError("these are votes from Argilla, Label Studio or Potato", where=where, fix=_IMPORT)
     first = objects[0]

@@ -30,7 +30,7 @@ from preftune.data.tables.names import ATTRIBUTES, SIDE_WORDS, column_names, pla
 from preftune.data.tables.values import is_missing, is_truth, structure, truth
 from preftune.data.tables.verdicts import best, is_both_bad, is_skip, legend, on_screen, ranks, towards_first, worst
 
-# --- in a list ---------------------------------------------------------------------------------------------------------------------------
+# --- in a list --------------------------------------------------------------------------------------------------------
 
 _TEXTS = (*column_names("response"), "text", "content")
 _RANKS = ("rank", "ranking")
@@ -193,13 +193,16 @@ def _has_ranked_descendant(message: Mapping[str, Any]) -> bool:
     return any(child.get("rank") is not None or _has_ranked_descendant(child) for child in children)
 
 
-# --- side by side ------------------------------------------------------------------------------------------------------------------------
+# --- side by side -----------------------------------------------------------------------------------------------------
 
 _RATINGS = ("helpfulness", "correctness", "coherence", "complexity", "verbosity")
 
 
 class PairColumns(NamedTuple):
-    """The columns of the prompt, two responses and the verdicts. `outcome` maps a verdict to 1 if the first wins, 0 if the second does."""
+    """The columns of the prompt, two responses and the verdicts.
+
+    `outcome` maps a verdict to 1 if the first wins, 0 if the second does.
+    """
 
     prompt: str
     first: str
@@ -451,7 +454,7 @@ _NUMBERED = re.compile(rf"(?:{'|'.join(column_names('wrong_answer'))})(?:_(?:res
 
 @lru_cache
 def _numbered(names: tuple[str, ...]) -> tuple[str, tuple[str, ...]] | None:
-    """The column with the best response, and those with the others in the order of their numbers."""
+    """Return the column with the best response, and those with the others in the order of their numbers."""
     plain = {plain_name(name): name for name in reversed(names)}
     others = []
     for word, name in plain.items():
@@ -465,7 +468,7 @@ def _numbered(names: tuple[str, ...]) -> tuple[str, tuple[str, ...]] | None:
 
 
 def has_numbered(row: Row) -> bool:
-    """Whether the rejected responses are in columns with numbers: `rejected_1`, `Wrong answer 2`."""
+    """Return whether the rejected responses are in columns with numbers: `rejected_1`, `Wrong answer 2`."""
     columns = _numbered(tuple(row))
     return columns is not None and not any(isinstance(row[name], int | float) for name in columns[1])
 
@@ -495,7 +498,7 @@ def rated(row: Row) -> Example:
     return example(row, prompt_of(prompt), [response], ("prompt", "response", "score", *_RATINGS))
 
 
-# --- datasets with a custom structure ---
+# --- datasets with a custom structure ---------------------------------------------------------------------------------
 
 _ARENA = ("conversation_a", "conversation_b", "winner")
 _ARENA_CSV = ("prompt", "response_a", "response_b", "winner_model_a", "winner_model_b")
@@ -557,7 +560,7 @@ def webgpt(row: Row) -> Example:
 
 
 def summaries(row: Row) -> Example:
-    """Parse OpenAI's summarize_from_feedback (TL;DR): two summaries of a post or article, and the better one's index."""
+    """Parse OpenAI's summarize_from_feedback (TL;DR): two summaries of a post or article, and which is better."""
     info, texts, choice = need(row, "info", "summaries", "choice")
     if not isinstance(info, Mapping) or len(need_list(texts, "summaries")) != 2 or choice not in (0, 1):
         raise RowError("wrong_type", "it has no post, no two summaries, or no choice between them")
@@ -607,7 +610,7 @@ def prodigy(row: Row) -> Example:
 
 
 def _first(row: Row, names: Sequence[str]) -> str:
-    """The first of these columns that the row has. Raises RowError if it has none."""
+    """Return the first of these columns that the row has. Raises RowError if it has none."""
     name = next((name for name in names if name in row), names[0])
     need(row, name)
     return name

@@ -113,7 +113,10 @@ def alpaca(row: Row) -> Example:
 
 
 def src_tgt(row: Row) -> Example:
-    """Parse PaddleNLP's `src` and `tgt`: strings, or equally long lists of turns. `label` may be a loss mask for `tgt`."""
+    """Parse PaddleNLP's `src` and `tgt`: strings, or equally long lists of turns.
+
+    `label` may be a loss mask for `tgt`.
+    """
     turns = exchanges(*need(row, "src", "tgt"), asks=False)
     if not isinstance(row.get("label"), list):
         return _conversation(row, turns, ("src", "tgt"))
@@ -142,7 +145,7 @@ def question_answer(row: Row) -> Example:
 
 
 def is_worked(row: Row) -> bool:
-    """Whether `solution` is the worked answer, and `answer` only its result."""
+    """Return whether `solution` is the worked answer, and `answer` only its result."""
     return isinstance(row.get("solution"), str) and len(row["solution"]) > len(str(row["answer"]))
 
 
@@ -188,7 +191,7 @@ def chat_only(row: Row) -> Example:
 
 
 def ends_with_user(row: Row) -> bool:
-    """Whether the last of `messages` is not an assistant turn."""
+    """Return whether the last of `messages` is not an assistant turn."""
     turns = row.get("messages")
     if not isinstance(turns, list) or not turns:
         return False
@@ -216,14 +219,14 @@ def known_answer(row: Row) -> str | None:
     return None
 
 
-# --- ChatGPT exports, in which the messages of a conversation form a tree ---
+# --- ChatGPT exports, in which the messages of a conversation form a tree ---------------------------------------------
 
 _NOT_SAID = ("user_editable_context", "model_editable_context", "thoughts", "reasoning_recap")
 """The `content_type` of nodes that are not messages: the user's settings, and reasoning summaries."""
 
 
 def is_chatgpt(row: Row) -> bool:
-    """Whether `mapping` holds messages with their `parent`."""
+    """Return whether `mapping` holds messages with their `parent`."""
     nodes = row["mapping"]
     return isinstance(nodes, Mapping) and any(
         isinstance(node, Mapping) and {"message", "parent"} <= node.keys() for node in nodes.values()
@@ -231,7 +234,7 @@ def is_chatgpt(row: Row) -> bool:
 
 
 def chatgpt(row: Row) -> Example:
-    """Parse the branch that the user saw last, up to the first image, file or tool call, which the export omits in part."""
+    """Parse the branch that the user saw last, up to the first image, file or tool call, which are not exported."""
     (nodes,) = need(row, "mapping")
     turns = []
     for message in _branch(nodes, row.get("current_node")):
@@ -262,7 +265,7 @@ def _is_said(message: Mapping[str, Any]) -> bool:
 
 
 def _text(message: Mapping[str, Any]) -> str | None:
-    """The text of a message; None if it has something else, or if it is for a tool or from one."""
+    """Return the text of a message; None if it has something else, or if it is for a tool or from one."""
     parts = message["content"].get("parts")
     if message["author"]["role"] == "tool" or message.get("recipient", "all") != "all":
         return None

@@ -28,7 +28,10 @@ class StepColumns(NamedTuple):
 
 
 def _until_mistake(first: int) -> Callable[[Any, int], list[float | None]]:
-    """Return a converter for verdicts that number the first wrong step from `first`. A null verdict means no mistake."""
+    """Return a converter for verdicts that number the first wrong step from `first`.
+
+    A null verdict means no mistake.
+    """
 
     def labels(verdict: Any, count: int) -> list[float | None]:
         number = score(verdict)
@@ -95,7 +98,7 @@ def judged(row: Row) -> Example:
 
 
 def solution(steps: Sequence[StepLabel], *, finished: bool = True) -> Response:
-    """Build a response with one step per line, labelled false if a step is wrong and true if all are right or neutral."""
+    """Build a response with one step per line, labelled false if a step is wrong, true if all are right or neutral."""
     labels = [step.label for step in steps]
     is_right = None
     if WRONG in labels:
@@ -106,7 +109,7 @@ def solution(steps: Sequence[StepLabel], *, finished: bool = True) -> Response:
 
 
 def math_shepherd(row: Row) -> Example:
-    """Parse Math-Shepherd: `input` has the question and steps, each ending in a marker; `label` has + or - in their place."""
+    """Parse Math-Shepherd: `input` has the question and a marker after each step; `label` has + or - instead."""
     text = str(row["input"])
     labels = str(row["label"])
     *parts, _ = text.split(SHEPHERD)
@@ -128,7 +131,7 @@ def math_shepherd(row: Row) -> Example:
 
 
 def prm800k(row: Row) -> Example:
-    """Parse PRM800K: the solution that the annotator followed, and one response per alternative, labelled in its last step."""
+    """Parse PRM800K: the annotator's solution, and a response per alternative step, with only that step labelled."""
     question = row["question"]
     if not isinstance(question, dict) or "problem" not in question:
         raise RowError("missing_field", "question.problem")

@@ -41,7 +41,7 @@ class Format:
     """For formats in which a row can give several records: returns a row or a record for each."""
 
     def recognise(self, row: Any) -> bool:
-        """Whether the row has this format. Its values may still be unusable, such as an empty response."""
+        """Return whether the row has this format. Its values may still be unusable, such as an empty response."""
         if not isinstance(row, Mapping):
             return False
         return (
@@ -52,7 +52,10 @@ class Format:
         )
 
     def record(self, row: Any, where: str = "", *, responses: bool = True) -> Example | Dropped:
-        """Return the row as a record, or the reason why it cannot be one. Without `responses` only a prompt is needed."""
+        """Return the row as a record, or the reason why it cannot be one.
+
+        Without `responses` only a prompt is needed.
+        """
         try:
             if isinstance(row, RowError):
                 raise row

@@ -53,7 +53,7 @@ def said(turn: Mapping[str, Any], role: str) -> Said:
 
 
 def text_in(value: Any) -> str:
-    """The text of a field such as `system`, which may have parts. Raises RowError for other values."""
+    """Return the text of a field such as `system`, which may have parts. Raises RowError for other values."""
     return said({"content": value}, "system").text
 
 
@@ -65,7 +65,7 @@ def _listed(content: Any) -> list[Any]:
 
 
 def _is_text(content: Any) -> bool:
-    """Whether the parts of a content are texts. The result of a tool may be other data."""
+    """Return whether the parts of a content are texts. The result of a tool may be other data."""
     return all(
         isinstance(part, str) or (isinstance(part, Mapping) and part.get("type") == "text") for part in _listed(content)
     )
@@ -140,7 +140,7 @@ def turn_extra(turn: Mapping[str, Any], role: str, said: Said) -> dict[str, Any]
 
 
 def calls_in(text: str) -> list[Mapping[str, Any]]:
-    """The calls that are written in the text of a turn; none if it is other text."""
+    """Return the calls that are written in the text of a turn; none if it is other text."""
     calls = structure(text)
     if isinstance(calls, Mapping):
         calls = [calls]
@@ -148,7 +148,7 @@ def calls_in(text: str) -> list[Mapping[str, Any]]:
 
 
 def tools_of(row: Mapping[str, Any]) -> tuple[dict[str, Any], ...]:
-    """Return the tool schemas in `tools` or `functions`, given as a list or as text; none if the column holds other data."""
+    """Return the tool schemas in `tools` or `functions`, as a list or as text; none if it holds other data."""
     tools = _parsed(row.get("tools") or row.get("functions"))
     if isinstance(tools, list):
         tools = [_parsed(tool) for tool in tools]
@@ -168,7 +168,7 @@ def _tool(tool: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def readable(turn: Message | Response) -> str:
-    """The text of a turn, and its tool calls as JSON, for people and judges."""
+    """Return the text of a turn, and its tool calls as JSON, for people and judges."""
     text = turn.content if isinstance(turn, Message) else turn.text
     calls = [json.dumps(call["function"], ensure_ascii=False) for call in turn.extra.get("tool_calls", ())]
     return "\n".join([text, *calls] if text else calls)
@@ -184,7 +184,7 @@ def without_nulls(value: Any) -> Any:
 
 
 def _all_named(functions: Any) -> TypeGuard[list[Mapping[str, Any]]]:
-    """Whether this is a list of calls or descriptions of functions."""
+    """Return whether this is a list of calls or descriptions of functions."""
     return (
         isinstance(functions, list)
         and bool(functions)

@@ -84,7 +84,7 @@ class TranscriptTurn(NamedTuple):
 
 
 def is_transcript(text: str) -> bool:
-    """Whether the text begins with a role marker of Anthropic's, DSP's or Open Assistant's transcripts."""
+    """Return whether the text begins with a role marker of Anthropic's, DSP's or Open Assistant's transcripts."""
     return text.startswith(tuple(_MARKERS))
 
 
@@ -102,7 +102,7 @@ def transcript(text: str) -> list[TranscriptTurn]:
 
 
 def conversation_in(text: str) -> tuple[Message, ...]:
-    """The turns of a text that is a whole conversation; none if it is other text.
+    """Return the turns of a text that is a whole conversation; none if it is other text.
 
     Text before the first turn is a system turn, except for Alpaca's standard preamble.
     """
@@ -160,7 +160,7 @@ def _without_ends(text: str) -> str:
     return text
 
 
-# --- tables with a message in each row ---------------------------------------------------------------------------------------------------
+# --- tables with a message in each row --------------------------------------------------------------------------------
 
 _OF_TURN = re.compile("(?:comment|message|turn)_")
 
@@ -176,7 +176,7 @@ def is_text(column: str) -> bool:
 
 
 def role_in(cell: Any) -> str:
-    """The role that a cell names, as a key of ROLES; the cell itself where it names a person."""
+    """Return the role that a cell names, as a key of ROLES; the cell itself where it names a person."""
     name = str(cell).strip()
     return next((role for role in (name.lower(), plain_name(name)) if role in ROLES), name)
 

@@ -31,7 +31,7 @@ class TurnFeedback(NamedTuple):
 
 @lru_cache(1 << 12)
 def is_feedback_name(name: str) -> bool:
-    """Whether a column or field of this name probably holds a label or a rating."""
+    """Return whether a column or field of this name probably holds a label or a rating."""
     if name in MARKS:
         return False
     parsed = read_name(name)
@@ -47,7 +47,7 @@ def is_feedback_name(name: str) -> bool:
 
 @lru_cache(1 << 12)
 def _field_kind(name: str) -> str | None:
-    """The vocabulary entry that lists this field of a message; None for a field that is not read."""
+    """Return the vocabulary entry that lists this field of a message; None for a field that is not read."""
     kinds = ("turn_label", "turn_negative_label", "turn_score")
     return next((kind for kind in kinds if plain_name(name) in column_names(kind)), None)
 
@@ -143,7 +143,7 @@ def _conversation_column(row: Row) -> str | None:
 
 
 def _has_extra_fields(turns: list[Any]) -> bool:
-    """Whether any turn has more than a role and a text. Most data has none, and is not searched for feedback."""
+    """Return whether any turn has more than a role and a text. Most data has none, and is not searched for feedback."""
     return any(isinstance(turn, dict) and len(turn) > 2 for turn in turns)
 
 
@@ -152,7 +152,7 @@ def _is_answer(turn: Any) -> bool:
 
 
 def _ends_answer(turns: list[Any], index: int) -> bool:
-    """Whether this turn is learned, and is rated or the last assistant turn before the user speaks again."""
+    """Return whether this turn is learned, and is rated or the last assistant turn before the user speaks again."""
     if not _is_answer(turns[index]) or not is_learned(turns[index]):
         return False
     if read_turn_feedback(turns[index]).is_given:

@@ -1,4 +1,7 @@
-"""Parse chat messages in any dialect into `Message`s, prompts and responses, with their loss masks. Text is unchanged."""
+"""Parse chat messages in any dialect into `Message`s, prompts and responses, with their loss masks.
+
+Text is unchanged.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from preftune.data.reasons import RowError
 from preftune.data.records import Message, Response
 from preftune.data.tables.values import number
 
-# --- SFT loss masks: all become `weight: 0` in the `extra` of a turn ---
+# --- SFT loss masks: all become `weight: 0` in the `extra` of a turn --------------------------------------------------
 
 _LEARNED = ("loss", "train", "training", "trainable", "loss_mask", "weight", "loss_weight", "output_with_loss")
 _RANGES = ("train_detail", "training_detail")
@@ -23,7 +26,7 @@ MARKS = (*_LEARNED, *_RANGES, "masked")
 
 
 def weight(turn: Mapping[str, Any], role: str, text: str) -> dict[str, int]:
-    """Return `{"weight": 0}` for an assistant turn that is masked from the loss, else {}. Unmarked turns are trained on."""
+    """Return `{"weight": 0}` for an assistant turn masked from the loss, else {}. Unmarked ones are trained on."""
     shares = [_share(turn[name], name) for name in _LEARNED if turn.get(name) is not None]
     if turn.get("masked") is not None:
         shares.append(1 - _share(turn["masked"], "masked"))
@@ -73,7 +76,7 @@ def with_marks(turns: Any, marks: Any) -> Any:
     return [*turns[:skipped], *({**turn, "loss_mask": mark} for turn, mark in zip(turns[skipped:], marks, strict=True))]
 
 
-# --- messages, prompts and responses -----------------------------------------------------------------------------------------------------
+# --- messages, prompts and responses ----------------------------------------------------------------------------------
 
 Prompt = str | tuple[Message, ...]
 LATER = "later_turns"
@@ -150,7 +153,7 @@ def turn_role(turn: Mapping[str, Any]) -> str | None:
 
 
 def is_learned(turn: Mapping[str, Any]) -> bool:
-    """Whether an assistant turn has no mark that excludes it from the loss."""
+    """Return whether an assistant turn has no mark that excludes it from the loss."""
     return not weight(turn, "assistant", said(turn, "assistant").text)
 
 
@@ -230,7 +233,7 @@ def _list_turn_texts(value: Any) -> list[str]:
 
 
 def as_turns(prompt: Prompt) -> tuple[Message, ...]:
-    """The turns of a prompt; plain text is one user turn."""
+    """Return the turns of a prompt; plain text is one user turn."""
     return (Message("user", prompt),) if isinstance(prompt, str) else prompt
 
 
@@ -287,7 +290,7 @@ _NEMO_TURN = "<extra_id_1>"
 
 
 def _nemo(prompt: str) -> tuple[Message, ...]:
-    """The turns of a prompt in NeMo's template. HelpSteer's first turn has no marker."""
+    """Return the turns of a prompt in NeMo's template. HelpSteer's first turn has no marker."""
     if "<extra_id_2>" in prompt:
         raise RowError("not_text", "the prompt has attributes for SteerLM (<extra_id_2>)")
     first, *rest = re.split(r"<extra_id_[01]>(System|User|Assistant)(?:\n|\Z)", prompt)
@@ -346,7 +349,7 @@ def response_from(turn: Message, later: Sequence[Message] = ()) -> Response:
     return Response(turn.content, extra=turn.extra, meta=meta)
 
 
-# --- several conversations with one prompt -------------------------------------------------------------------------------------
+# --- several conversations with one prompt ----------------------------------------------------------------------------
 
 
 def transcripts(texts: Sequence[str]) -> tuple[tuple[Message, ...], list[Response]]:

@@ -59,7 +59,7 @@ def find_unread_labels(how: Reading, row: Any) -> set[str]:
 def report_unread_labels(
     account: Account, how: Reading, rows: Sequence[Mapping[str, Any]], in_messages: Counter[str]
 ) -> Account:
-    """Add notices about unread labels: those in messages, those in nested columns, and those that legacy runs ignore."""
+    """Add notices about unread labels: those in messages or nested columns, and those that legacy runs ignore."""
     lines = list[str]()
     asked = {getattr(line, "column", None) for line in account.questions}
     unused = [column for column in (*account.unused, "meta") if column not in asked and column not in account.used]

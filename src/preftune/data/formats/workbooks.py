@@ -28,7 +28,10 @@ WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 
 
 def sheet_rows(path: Path, name: str, sheet: str | None, heading: int | None = None) -> Iterator[SourceRow]:
-    """Yield the visible rows of `sheet`, by default the first with records. `heading` is as in `cells.iter_named_rows`."""
+    """Yield the visible rows of `sheet`, by default the first with records.
+
+    `heading` is as in `cells.iter_named_rows`.
+    """
     book = _open(path, name)
     if sheet is not None and sheet not in book.sheet_names:
         raise UserError(
@@ -93,7 +96,7 @@ def about_hidden_rows(path: Path, name: str, sheet: str | None) -> tuple[str, ..
 
 
 def sheets(path: Path) -> list[str]:
-    """The sheets of a workbook that have rows."""
+    """Return the sheets of a workbook that have rows."""
     return _filled(_open(path, path.name))
 
 
@@ -212,7 +215,7 @@ def _text(cell: Any) -> str:
     return str(cell)
 
 
-# --- hidden rows and columns, which calamine does not distinguish ---
+# --- hidden rows and columns, which calamine does not distinguish -----------------------------------------------------
 
 _TAG = r"<(?:\w+:)?{}(?=[\s/>])([^>]*)>"
 _ROW, _COLUMN = (re.compile(_TAG.format(name)) for name in ("(?:table-)?row", "(?:col|table-column)"))
@@ -245,7 +248,7 @@ def _hidden_in(path: Path, sheet: str) -> _Hidden:
 
 
 def _hidden(text: str, kind: re.Pattern[str]) -> Iterator[int]:
-    """The numbers of the hidden rows or columns, from 1."""
+    """Return the numbers of the hidden rows or columns, from 1."""
     last = 0
     for tag in kind.finditer(text):
         attributes = dict(_ATTRIBUTE.findall(tag[1]))
@@ -257,21 +260,21 @@ def _hidden(text: str, kind: re.Pattern[str]) -> Iterator[int]:
 
 
 def sheet_part(book: zipfile.ZipFile, sheet: str) -> str:
-    """The file of a sheet in an Excel workbook."""
+    """Return the file of a sheet in an Excel workbook."""
     elements = _xml(book, "xl/workbook.xml").iterfind("{*}sheets/{*}sheet")
     link = next((_id(element, "id") for element in elements if element.get("name") == sheet), "")
     return _linked(book, "xl/workbook.xml").get(link, "")
 
 
 def _of_open_document(text: str, sheet: str) -> str:
-    """The part of an OpenDocument spreadsheet with this sheet."""
+    """Return the part of an OpenDocument spreadsheet with this sheet."""
     for table in text.split("<table:table ")[1:]:
         if unescape(dict(_ATTRIBUTE.findall(table.partition(">")[0])).get("name", "")) == sheet:
             return table
     return ""
 
 
-# --- images: floating above cells, placed in a cell by Excel, or shown by a WPS Office formula ---
+# --- images: floating above cells, placed in a cell by Excel, or shown by a WPS Office formula ------------------------
 
 Place = tuple[int, int]
 """A 1-based line and a 0-based column."""

@@ -28,7 +28,7 @@ from preftune.errors import UserError
 from preftune.language import listed, t
 from preftune.runs.durable import explained, replace_file
 
-# --- from a record to a row of another format --------------------------------------------------------------------------------------------
+# --- from a record to a row of another format -------------------------------------------------------------------------
 
 
 class Inexpressible(Exception):
@@ -40,7 +40,7 @@ def _dicts(turns: Sequence[Message]) -> list[dict[str, Any]]:
 
 
 def _facts(example: Example) -> dict[str, Any]:
-    """Return the metadata columns of any format; for a pair also `score_chosen`, `score_rejected` and TRL's `margin`."""
+    """Return the common metadata columns; for a pair also `score_chosen`, `score_rejected` and TRL's `margin`."""
     columns: dict[str, Any] = {
         "source": example.source,
         "annotator": example.annotator,
@@ -135,7 +135,10 @@ def sharegpt(example: Example) -> dict[str, Any]:
 
 
 def alpaca(example: Example) -> dict[str, Any]:
-    """Convert to Alpaca: chosen and rejected, or output and LLaMA-Factory's `kto_tag`. The last user turn is the instruction."""
+    """Convert to Alpaca: chosen and rejected, or output and LLaMA-Factory's `kto_tag`.
+
+    The last user turn is the instruction.
+    """
     system, users, replies = _exchanges(example, "Alpaca", system=True)
     history = [list(turns) for turns in zip(users, replies)]
     prompt: dict[str, Any] = {"instruction": users[-1], "input": ""}
@@ -179,7 +182,7 @@ def kwise(example: Example) -> dict[str, Any]:
     return {"query": query, "responses": texts, "scores": scores} | _facts(example)
 
 
-# --- records to a file -------------------------------------------------------------------------------------------------------------------
+# --- records to a file ------------------------------------------------------------------------------------------------
 
 _ENDINGS = (".jsonl", ".jsonl.gz", ".json", ".json.gz")
 _FIELDS = ("id", "comparisons", "annotator", "source", "reference_answer", "tools", "meta")
@@ -211,7 +214,7 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """An output format: the function that makes a row, and what it takes (whole records, pairs, or also single responses).
+    """An output format: a function that makes a row, and its input (whole records, pairs, or also single responses).
 
     Formats that are not `plain` have no plain-string prompts: these become one user turn.
     """
@@ -276,7 +279,7 @@ def write(
 
 
 def writable(path: str | Path) -> Path:
-    """The path, if `write` supports its ending. Raises UserError."""
+    """Return the path, if `write` supports its ending. Raises UserError."""
     out = Path(path)
     if not out.name.lower().endswith(_ENDINGS):
         raise UserError("unknown file type", where=str(path), fix=t("Known endings: {endings}", ", ".join(_ENDINGS)))
@@ -319,7 +322,7 @@ class _Conversion:
         return lines
 
     def rows(self, record: Example) -> list[dict[str, Any]]:
-        """The rows of one record; none if the format cannot hold it."""
+        """Return the rows of one record; none if the format cannot hold it."""
         rows = [row for row in map(self._row, self._parts(record)) if row is not None]
         if not rows:
             return rows
@@ -363,7 +366,7 @@ class _Conversion:
         return parts
 
     def _row(self, part: Example) -> dict[str, Any] | None:
-        """The row, if reading it gives the same prompt and responses."""
+        """Return the row, if reading it gives the same prompt and responses."""
         images: tuple[str, ...] = ()
         if self.format != "preftune":
             part = _without(part, FACTS)
@@ -398,7 +401,10 @@ def _response_contents(example: Example) -> list[tuple[str, Any]]:
 
 
 def _without(part: Example, name: str) -> Example:
-    """Remove a key from the `extra` of all turns. Images have a separate column; other tools have no retrieval sources."""
+    """Remove a key from the `extra` of all turns.
+
+    Images have a separate column; other tools have no retrieval sources.
+    """
     if isinstance(part.prompt, str) or all(name not in turn.extra for turn in part.prompt):
         return part
     turns = []

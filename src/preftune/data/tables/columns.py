@@ -74,7 +74,7 @@ class Table:
             self.take({field: candidates[0]})
 
     def has_texts(self, column: str) -> bool:
-        """Whether the cells are more than numbers, dates and marks such as `x` and `yes`."""
+        """Return whether the cells are more than numbers, dates and marks such as `x` and `yes`."""
         return any(
             isinstance(value, str) and _WORD.search(value) and not is_truth(value) for value in self.cells[column]
         )
@@ -109,7 +109,7 @@ class Table:
         return are_long and are_varied and self.has_texts(column) and not all(map(_ADDRESS.match, texts))
 
     def is_full_of_texts(self, column: str) -> bool:
-        """Whether most rows have a sentence in it."""
+        """Return whether most rows have a sentence in it."""
         return 2 * len(self.cells[column]) > self.count and self.has_sentences(column)
 
     def names_columns(self, column: str) -> bool:
@@ -127,18 +127,18 @@ class Table:
         return name.says("elsewhere") or (read_name(self.prompt).says("review") and not name.says("response"))
 
     def counts_down(self, column: str) -> bool:
-        """Whether 1 is the best number in it, also for one of several responses: `School mark A`."""
+        """Return whether 1 is the best number in it, also for one of several responses: `School mark A`."""
         return counts_down(column) or counts_down(" ".join(self.names[column].base))
 
     def is_serial(self, column: str) -> bool:
-        """Whether the cells are the numbers of the rows."""
+        """Return whether the cells are the numbers of the rows."""
         numbers = [number_or_none(value) for value in self.cells[column]]
         return len(numbers) > 2 and all(
             number is not None and number == (numbers[0] or 0) + place for place, number in enumerate(numbers)
         )
 
     def asks(self, column: str) -> bool:
-        """Whether most cells are questions."""
+        """Return whether most cells are questions."""
         return self.most(column, lambda cell: str(cell).rstrip().endswith(("?", "？")))
 
 
@@ -169,7 +169,10 @@ def value_at(row: Any, column: str) -> Any:
 
 
 def renamed(row: Any, columns: Columns, *, given: bool = False) -> Any:
-    """Rename a row's columns to fields, keeping the others. With `given`, a `system` column counts only if it is mapped."""
+    """Rename a row's columns to fields, keeping the others.
+
+    With `given`, a `system` column counts only if it is mapped.
+    """
     if not isinstance(row, Mapping):
         return row
     try:

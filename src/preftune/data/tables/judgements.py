@@ -181,11 +181,15 @@ def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
         for column, name in table.free.items()
         if name.role in _VERDICTS and not name.says("attribute", "against", "fact")
     }
-    losers = [column for column, name in candidates.items() if name.says("loser") or (name.denied and name.says("winner"))]
+    losers = [
+        column for column, name in candidates.items() if name.says("loser") or (name.denied and name.says("winner"))
+    ]
     winners = [column for column in table.free if legend(column, sides, response_columns)]
     if not winners:
         winners = [column for column, name in candidates.items() if name.says("winner") and column not in losers]
-    winners = [column for column in winners if names_response(column, digits=True)] or winners  # not `Explain your choice`
+    winners = [
+        column for column in winners if names_response(column, digits=True)
+    ] or winners  # not `Explain your choice`
     winners = _prefer_main_verdict(table, _take_strength(table, winners))
     if not winners:
         in_words = [column for column, name in table.free.items() if name.role in ("label", "text", "score")]
@@ -197,7 +201,9 @@ def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
     people = [column for column, name in table.free.items() if name.role == "annotator" and name.side]  # `Rater 2`
     if not winners and not people:
         people = [
-            column for column in table.free if may_be_person(column) and not column[0].islower() and names_response(column)
+            column
+            for column in table.free
+            if may_be_person(column) and not column[0].islower() and names_response(column)
         ]
     if len(winners) == 1:
         table.take({"winner": winners[0]})
@@ -229,7 +235,7 @@ def _prefer_main_verdict(table: Table, winners: list[str]) -> list[str]:
 
 
 def of_one(table: Table) -> Judgements:
-    """Find the annotations of a row's only response: `score` (or `score.accuracy` ...), `rank`, and `label` or `bad`."""
+    """Find the annotations of a single response: `score` (or `score.accuracy` ...), `rank`, and `label` or `bad`."""
     columns = {
         field: column
         for field, column in table.fields.items()

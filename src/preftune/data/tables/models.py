@@ -1,4 +1,7 @@
-"""The model that wrote each response. It is stored in the response's `meta` as `model`, so that votes can rank models."""
+"""The model that wrote each response.
+
+It is stored in the response's `meta` as `model`, so that votes can rank models.
+"""
 
 from __future__ import annotations
 
@@ -24,20 +27,20 @@ _NO_NAMES = {"the", "other", "another", "alternative", "text", "image", "picture
 
 
 def by_model(response: Response, model: Any) -> Response:
-    """The response with the name of its model, if that is known and not there already."""
+    """Return the response with the name of its model, if that is known and not there already."""
     if not isinstance(model, str | int) or is_missing(model) or MODEL in response.meta:
         return response
     return replace(response, meta={**response.meta, MODEL: name_in(str(model))})
 
 
 def model_of(response: Response) -> str | None:
-    """The name of the response's model, if it is known."""
+    """Return the name of the response's model, if it is known."""
     name = response.meta.get(MODEL)
     return None if name is None else str(name).strip()
 
 
 def with_models(row: Mapping[str, Any], responses: Sequence[Response]) -> Sequence[Response]:
-    """The responses of a row with the models that a column names: one for all, or a list."""
+    """Return the responses of a row with the models that a column names: one for all, or a list."""
     column = _model_column(tuple(row))
     if column is None or not responses:
         return responses

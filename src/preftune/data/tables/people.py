@@ -101,7 +101,7 @@ def name_of(value: Any) -> str | None:
     return text
 
 
-# --- a column for each person ------------------------------------------------------------------------------------------------------------
+# --- a column for each person -----------------------------------------------------------------------------------------
 
 
 def person_of(column: str) -> str | None:
@@ -173,10 +173,14 @@ def _split_person_and_field(column: str, sides: tuple[str, ...]) -> tuple[str, s
     return column, "winner"
 
 
-def _select_people(people: Mapping[str, dict[str, str]], names: Iterable[str]) -> tuple[dict[str, dict[str, str]], bool]:
+def _select_people(
+    people: Mapping[str, dict[str, str]], names: Iterable[str]
+) -> tuple[dict[str, dict[str, str]], bool]:
     """Return the columns of the people that the user named, and whether all of them were found."""
     wanted = {plain_name(name) for name in names}
-    selected = {person_of(person) or person: fields for person, fields in people.items() if plain_name(person) in wanted}
+    selected = {
+        person_of(person) or person: fields for person, fields in people.items() if plain_name(person) in wanted
+    }
     return selected, len(selected) == len(wanted)
 
 

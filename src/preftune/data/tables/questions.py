@@ -90,7 +90,8 @@ def questions(fields: Mapping[str, str], unused: Sequence[str], rows: Sequence[M
             who = t("{names} and {last}", ", ".join(others), last)
             named = {"annotator": ", ".join(people)}
             yield Unused(
-                t("If {who} are people who judged: preftune feedback import FILE {option}.", who, as_option(named)), named
+                t("If {who} are people who judged: preftune feedback import FILE {option}.", who, as_option(named)),
+                named,
             )
     annotator_columns = {column for columns in people.values() for column in columns.values()}
     for column in unused:

@@ -121,7 +121,9 @@ def _compares_responses(columns: Columns) -> bool:
 
 
 def _response_columns_by_side(columns: Columns) -> dict[str, str]:
-    return {field.removeprefix("response_"): column for field, column in columns.items() if field.startswith("response_")}
+    return {
+        field.removeprefix("response_"): column for field, column in columns.items() if field.startswith("response_")
+    }
 
 
 def _both_orders(columns: Columns, first: str, second: str) -> list[Columns]:
@@ -177,7 +179,7 @@ def looks_like_a_row(columns: Sequence[str]) -> bool:
     return (has_sentence or any(len(name) > 60 for name in columns)) and not side_by_side(tuple(columns))[0]
 
 
-# --- responses ---------------------------------------------------------------------------------------------------------------------------
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 def find_responses(table: Table) -> None:
@@ -321,7 +323,7 @@ def _speaks(table: Table, column: str) -> bool:
     return table.names[column].says("assistant") and not (table.names[column].says("staff") and table.has_names(column))
 
 
-# --- the prompt --------------------------------------------------------------------------------------------------------------------------
+# --- the prompt -------------------------------------------------------------------------------------------------------
 
 
 def find_prompt(table: Table) -> None:
@@ -366,7 +368,7 @@ def _prompts(table: Table, without: Iterable[str]) -> list[str]:
     return candidates
 
 
-# --- suggestions for unclear tables ---
+# --- suggestions for unclear tables -----------------------------------------------------------------------------------
 
 
 def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -475,7 +477,7 @@ def _texts(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, st
         yield from _texts(value[0], f"{path}.0", depth + 1)
 
 
-# --- forms with a question in each column: Hi? A: Hello! B: Go. --------------------------------------------------------------------------
+# --- forms with a question in each column: Hi? A: Hello! B: Go. -------------------------------------------------------
 
 _OPTION = re.compile(r"(?:\A|\s)(?:(?:Response|Answer|Option|Antwort)\s+)?\(?([A-H])\s?[:.)]\s+")
 _NUMBER = re.compile(r"\A\s*(?:(?:Question|Prompt|Frage|Q)\s*\d*\s*[:.)]|\d+\s*[.)])\s*")
@@ -497,7 +499,7 @@ class FormQuestion(NamedTuple):
 
 
 def questions_in(columns: Iterable[str]) -> Mapping[str, FormQuestion]:
-    """The columns whose names are questions with responses to choose from."""
+    """Return the columns whose names are questions with responses to choose from."""
     parsed = {name: _question(name) for name in columns}
     return {name: question for name, question in parsed.items() if question is not None}
 

@@ -27,7 +27,10 @@ _AMOUNT = re.compile(r"\s*[+-]?\d+(?:[.,]\d+)?(\s*(?:%|/\s*\d+|(?:out )?of \d+|[
 
 
 class DecimalComma(str):
-    """A cell such as `1,5` or `1.250` in a semicolon-separated table. `parse_number` reads its comma as the decimal mark."""
+    """A cell such as `1,5` or `1.250` in a semicolon-separated table.
+
+    `parse_number` reads its comma as the decimal mark.
+    """
 
     __slots__ = ()
 
@@ -43,7 +46,7 @@ def is_picture(value: Any) -> bool:
 
 
 def are_turns(value: Any) -> bool:
-    """Whether a value is a list of messages."""
+    """Return whether a value is a list of messages."""
     return (
         isinstance(value, list)
         and bool(value)
@@ -59,7 +62,10 @@ def is_missing(value: Any) -> bool:
 
 
 def number(value: Any) -> float | None:
-    """Parse a finite number, also from text; None if it is missing. Raises ValueError, also for the ambiguous `1,500`."""
+    """Parse a finite number, also from text; None if it is missing.
+
+    Raises ValueError, also for the ambiguous `1,500`.
+    """
     if is_missing(value):
         return None
     if isinstance(value, bool):
@@ -96,7 +102,7 @@ def _normalise_number_text(cell: str) -> str:
 
 
 def number_or_none(value: Any) -> float | None:
-    """The value if it is a finite number, also as text."""
+    """Return the value if it is a finite number, also as text."""
     try:
         return number(value)
     except ValueError:
@@ -131,7 +137,7 @@ def truth(value: Any) -> bool | None:
 
 
 def is_truth(value: Any) -> bool:
-    """Whether the value says yes or no."""
+    """Return whether the value says yes or no."""
     try:
         return truth(value) is not None
     except ValueError:
@@ -175,7 +181,7 @@ def label(value: Any) -> bool:
     return parsed
 
 
-# --- rating (Likert) scales: numbers with a unit or a word, words alone, and numbers where 1 is the best ---
+# --- rating (Likert) scales: numbers with a unit or a word, words alone, and numbers where 1 is the best --------------
 
 _DEGREES = {
     plain_name(word): degree
@@ -197,7 +203,7 @@ _DOWNWARDS = re.compile(
 
 
 def counts_down(name: str) -> bool:
-    """Return whether a column's name says that 1 is the best: `Rating (1 = best, 5 = worst)`, or German school marks."""
+    """Return whether a column name says that 1 is best: `Rating (1 = best, 5 = worst)`, or German school marks."""
     return _DOWNWARDS.search(name) is not None
 
 
@@ -211,7 +217,7 @@ class Scale(NamedTuple):
     """The highest number, where 1 is the best."""
 
     def read(self, cell: Any) -> float | None:
-        """The points in a cell; None if it is missing. Raises ValueError."""
+        """Return the points in a cell; None if it is missing. Raises ValueError."""
         if is_missing(cell):
             return None
         if self.in_words:
@@ -230,7 +236,7 @@ class Scale(NamedTuple):
         return self.worst + 1 - points
 
     def reads(self, cell: Any) -> bool:
-        """Whether the cell has points."""
+        """Return whether the cell has points."""
         with suppress(ValueError):
             return self.read(cell) is not None
         return False

@@ -108,7 +108,7 @@ def worst(verdict: Any, names: tuple[str, ...], texts: tuple[str, ...], models: 
 
 
 def legend(column: str, names: tuple[str, ...], models: tuple[Any, ...]) -> dict[float, int | None]:
-    """Parse the legend in a column name for two responses: {1: 0, 5: 1} for `Preference (1 = A, 5 = B)`; None is a tie."""
+    """Parse a two-response legend in a column name: {1: 0, 5: 1} for `Preference (1 = A, 5 = B)`; None is a tie."""
     if len(names) != 2:
         return {}
     winners: dict[float, int | None] = {}
@@ -172,7 +172,7 @@ def _sides(words: Sequence[str]) -> set[str]:
 
 
 def _is_tie(verdict: str) -> bool:
-    """Whether a verdict in words, such as `They are about the same`, prefers no response."""
+    """Return whether a verdict in words, such as `They are about the same`, prefers no response."""
     words = verdict.split("_")
     return len(words) <= _LONGEST_VERDICT and not _TIES.isdisjoint(words) and _BETTER.isdisjoint(words)
 
@@ -195,7 +195,7 @@ def ranks(ranking: str, names: tuple[str, ...]) -> list[int | None] | None:
 
 
 def on_screen(verdict: Any, names: tuple[str, ...], row: Mapping[str, Any]) -> bool:
-    """Whether a verdict names a place on the screen where the row says that the second response was shown first."""
+    """Return whether a verdict names a screen position although the second response was shown first."""
     word = _named(plain_name(str(verdict)))
     if word not in _ON_SCREEN or word in names:
         return False
@@ -211,7 +211,7 @@ def compares(verdict: Any) -> bool:
 
 
 def is_both_bad(verdict: Any) -> bool:
-    """Whether a verdict says that no response is good."""
+    """Return whether a verdict says that no response is good."""
     word = plain_name(str(verdict))
     return word in _BOTH_BAD or (_is_tie(word) and not cell_words("no_good").isdisjoint(word.split("_")))
 
