@@ -205,7 +205,8 @@ def sound(value: Any) -> Any:
     try:
         written = json.dumps(value, ensure_ascii=False, default=str).encode("utf-8")
     except UnicodeEncodeError as error:
-        return RowError("bad_utf8" if "\udc80" <= error.object[error.start] <= "\udcff" else "bad_unicode")
+        is_undecoded_byte = "\udc80" <= error.object[error.start] <= "\udcff"
+        return RowError("bad_utf8" if is_undecoded_byte else "bad_unicode")
     except RecursionError:
         return RowError("too_large", f"more than {DEEPEST} levels")
     if len(written) > LARGEST_ROW or len(value) > MOST_COLUMNS:
@@ -219,8 +220,11 @@ def _is_deep(value: Any) -> bool:
     """Return whether lists and objects are nested deeper than `MAX_ROW_DEPTH`."""
     level = [value]
     for _ in range(DEEPEST):
-        nested = (item.values() if isinstance(item, dict) else item for item in level)
-        level = [inner for items in nested for inner in items if isinstance(inner, (dict, list))]
+        next_level: list[Any] = []
+        for container in level:
+            items = container.values() if isinstance(container, dict) else container
+            next_level += [item for item in items if isinstance(item, (dict, list))]
+        level = next_level
         if not level:
             return False
     return True
@@ -285,7 +289,9 @@ def _broken(error: Exception, text: str, name: str) -> UserError:
 def delimited(path: Path, name: str, heading: int | None = None) -> Iterator[SourceRow]:
     """Read a CSV or TSV file. `heading` is as in `cells.iter_named_rows`."""
     for line, row in cells.rows(_text(path, name), name, tabs=_has_tabs(path), heading=heading):
-        yield SourceRow(f"{name}:{line}", row if isinstance(row, RowError) else sound(row))
+        if not isinstance(row, RowError):
+            row = sound(row)
+        yield SourceRow(f"{name}:{line}", row)
 
 
 def delimited_top(path: Path, name: str, heading: int | None) -> tuple[list[cells.Record], cells.Heading]:

@@ -149,7 +149,9 @@ def _resolve_path_or_hub_id(source: str | Path, merge_splits: bool) -> Iterator[
         yield _hub(text)
         return
     near = closest(path.name, [other.name for other in path.parent.glob("*")])
-    fix = t("Did you mean {near}?", path.with_name(near)) if near else "Check the path"
+    fix = "Check the path"
+    if near:
+        fix = t("Did you mean {near}?", path.with_name(near))
     raise UserError("no such file or directory", where=text, fix=fix)
 
 
@@ -227,7 +229,9 @@ def _directory(folder: Path, split: str | None, merge_splits: bool) -> Iterator[
     if not selected:
         all_splits = (declared[file] or guessed for file, guessed in files.items())
         names = sorted({name for name in all_splits if name})
-        there = t("There are {splits}", ", ".join(names)) if names else "Give the directory alone, or its files"
+        there = "Give the directory alone, or its files"
+        if names:
+            there = t("There are {splits}", ", ".join(names))
         raise UserError(t("no file is of the split {split!r}", kind or split), where=str(folder), fix=there)
     if not merge_splits:
         selected = _one_split({file: declared[file] for file in selected}, split or "train", folder)

@@ -86,7 +86,9 @@ def lasting_id(example: Example) -> str:
         return record_id(example)
     turns = without_facts(example.prompt)
     is_plain = len(turns) == 1 and turns[0].role == "user" and not turns[0].extra
-    return record_id(replace(example, prompt=turns[0].content if is_plain else turns))
+    if is_plain:
+        return record_id(replace(example, prompt=turns[0].content))
+    return record_id(replace(example, prompt=turns))
 
 
 def split_by_prompt(

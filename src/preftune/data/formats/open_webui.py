@@ -35,7 +35,9 @@ def _is_feedback(row: Row) -> bool:
 
 def _find_chat(row: Row) -> Node:
     """Return the object with `history`: the row itself in old exports, else under `chat` or `snapshot.chat.chat`."""
-    chat = row["snapshot"] if isinstance(row.get("snapshot"), Mapping) else row
+    chat = row
+    if isinstance(row.get("snapshot"), Mapping):
+        chat = row["snapshot"]
     while isinstance(chat.get("chat"), Mapping):
         chat = chat["chat"]
     return chat

@@ -49,7 +49,10 @@ def preferences(example: Example) -> dict[tuple[int, int], float]:
             outcomes[first, second].append(outcome)
         return {pair: sum(values) / len(values) for pair, values in outcomes.items()}
     known = [(index, value) for index, value in enumerate(ordering(example)) if value is not None]
-    return {(i, j): 0.5 if a == b else float(a > b) for (i, a), (j, b) in combinations(known, 2)}
+    shares = {}
+    for (i, value_i), (j, value_j) in combinations(known, 2):
+        shares[i, j] = 0.5 if value_i == value_j else float(value_i > value_j)
+    return shares
 
 
 def strict_pairs(example: Example) -> list[tuple[int, int]]:

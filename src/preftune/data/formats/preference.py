@@ -64,7 +64,10 @@ def swift_preference(row: Row) -> Example:
 
 def are_conversations(row: Row) -> bool:
     """Return whether `chosen` and `rejected` are conversations; `rejected` may have several. Nulls are ignored."""
-    conversations = [turns for name in _PAIR if row[name] is not None for turns in _alternatives(row[name])]
+    conversations = []
+    for name in _PAIR:
+        if row[name] is not None:
+            conversations += _alternatives(row[name])
     return bool(conversations) and all(map(_is_turn_list, conversations))
 
 

@@ -43,12 +43,10 @@ _Record = Callable[[Any], list[Example | Dropped]]
 def about_turns(examples: Sequence[Example]) -> list[str]:
     """Return notices about turns that are read but not trained on."""
     later = sum(any(LATER in response.meta for response in example.responses) for example in examples)
-    marked = sum(
-        turn.extra.get("weight") == 0
-        for example in examples
-        if not isinstance(example.prompt, str)
-        for turn in example.prompt
-    )
+    marked = 0
+    for example in examples:
+        if not isinstance(example.prompt, str):
+            marked += sum(turn.extra.get("weight") == 0 for turn in example.prompt)
     lines = []
     if later:
         lines.append(
@@ -129,8 +127,10 @@ def _is_repeated(value: Any, example: Example | Dropped) -> bool:
 def _unused_keys(parse: _Record, name: str, rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield the keys of the turns in column `name` that change no record, such as a timestamp."""
     with_lists = [row for row in rows if isinstance(row[name], list)]
-    turns = [turn for row in with_lists for turn in row[name] if isinstance(turn, Mapping)]
-    keys = dict.fromkeys(key for turn in turns for key, value in turn.items() if not _is_empty(value))
+    keys: dict[Any, None] = {}
+    for turn in chain.from_iterable(row[name] for row in with_lists):
+        if isinstance(turn, Mapping):
+            keys |= dict.fromkeys(key for key, value in turn.items() if not _is_empty(value))
     for key in keys:
         ablated = ({**row, name: [_less(turn, key) for turn in row[name]]} for row in with_lists)
         if not any(_differs(parse, row, other) for row, other in zip(rows, ablated)):
@@ -189,7 +189,9 @@ def read(
     """
     if on_error not in get_args(OnError):
         raise UserError(t("on_error is {on_error!r}", on_error), fix=t("Known: {names}", ", ".join(get_args(OnError))))
-    chosen = None if format == "auto" else named(format, prompts=prompts)
+    chosen = None
+    if format != "auto":
+        chosen = named(format, prompts=prompts)
     read_as = read_as or {}
     stored_revisions = [stored["reading"].get("revision", LEGACY_REVISION) for stored in read_as.values()]
     revision = min([revision, *stored_revisions])
@@ -243,13 +245,18 @@ def _read_file(
 
     `before` is how it was read earlier.
     """
-    join = chosen is None if before is None else before["reading"]["joined"]
+    join = chosen is None
+    if before is not None:
+        join = before["reading"]["joined"]
     rows, join_notices = _open_rows(file, columns, join, limit)
     first = list(islice(rows, _ROWS_TO_RECOGNISE))
     if not first:
         return None
     try:
-        how = Reading.from_json(before["reading"]) if before else _reading(first, file.name, chosen, columns, prompts)
+        if before:
+            how = Reading.from_json(before["reading"])
+        else:
+            how = _reading(first, file.name, chosen, columns, prompts)
     except UserError as error:
         can_retry = not chosen and not columns
         if can_retry:
@@ -344,7 +351,10 @@ def _parse_rows(
         outcomes = how.records(row, where, responses=not prompts)
         for outcome in outcomes:
             if images != "named" and isinstance(outcome, Example) and images_in(outcome.prompt):
-                outcome = located(outcome, Path(name).expanduser().parent) if images else Dropped(where, "has_images")
+                if images:
+                    outcome = located(outcome, Path(name).expanduser().parent)
+                else:
+                    outcome = Dropped(where, "has_images")
             if isinstance(outcome, Example):
                 parsed.examples.append(outcome)
             else:
@@ -403,7 +413,10 @@ def _related(dataset: Dataset, files: Sequence[tuple[str, Dataset]], is_legacy: 
     notices: list[str] = []
     if len(files) > 1:
         examples = by_file([(name, part.examples) for name, part in files])
-    rankings = ranked_together(examples) if is_legacy else group_ranked_rows(examples)
+    if is_legacy:
+        rankings = ranked_together(examples)
+    else:
+        rankings = group_ranked_rows(examples)
     if rankings is not None:
         notices.append(about_rankings(len(examples), len(rankings)))
         examples = rankings
@@ -439,7 +452,9 @@ def _prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
     for number, example in enumerate(dataset.examples):
         answer = example.reference_answer
         if answer is None and len(example.responses) == 1 and example.responses[0].label is not False:
-            source = best[prompt_key(example)] if is_outscored(example, best) else example
+            source = example
+            if is_outscored(example, best):
+                source = best[prompt_key(example)]
             answer = source.responses[0].text
         meta = {**names, **example.meta}
         bare = replace(example, responses=(), comparisons=(), annotator=None, reference_answer=answer, meta=meta)
@@ -456,7 +471,8 @@ def _prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
 
 def _require_usable(dataset: Dataset, on_error: OnError) -> None:
     """Raise UserError if more rows are unusable than `on_error` allows, with examples, counts by reason and fixes."""
-    if unclear := tuple(row for row in dataset.dropped if REASONS[row.reason].stops):
+    unclear = tuple(row for row in dataset.dropped if REASONS[row.reason].stops)
+    if unclear:
         dataset = replace(dataset, dropped=unclear)
     elif may_drop(len(dataset.dropped), dataset.rows, on_error):
         return
@@ -475,8 +491,11 @@ def _require_usable(dataset: Dataset, on_error: OnError) -> None:
         reasons,
     )
     fixes = listed((t(REASONS[reason].fix) for reason in counts), "; ")
-    skip = t(", or {skip}", SKIP) if dataset.examples and not unclear else ""
-    kind = OnlyPrompts if not dataset.examples and counts.keys() == {"no_response"} else UserError
+    skip = ""
+    if dataset.examples and not unclear:
+        skip = t(", or {skip}", SKIP)
+    has_only_prompts = not dataset.examples and counts.keys() == {"no_response"}
+    kind = OnlyPrompts if has_only_prompts else UserError
     raise kind(
         t("{what}. {unusable}", what, unusable), where=first.where, fix=t("To fix this: {fixes}{skip}", fixes, skip)
     )

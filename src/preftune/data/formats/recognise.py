@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -44,9 +45,11 @@ LAYOUTS: tuple[Columns, ...] = (
     {"prompt": "input.messages", "chosen": "preferred_output", "rejected": "non_preferred_output"},  # OpenAI
     *(
         {"query": asked, "responses": responses, "scores": scores}
-        for asked in _ASKED
-        for responses in ("responses", "generations", "completions", "candidates", "samples", "outputs", "answers")
-        for scores in ("scores", "ratings", "rating", "rewards")
+        for asked, responses, scores in product(
+            _ASKED,
+            ("responses", "generations", "completions", "candidates", "samples", "outputs", "answers"),
+            ("scores", "ratings", "rating", "rewards"),
+        )
     ),
     # LLaMA-Factory, torchtune
     *({"chosen": f"chosen_{name}", "rejected": f"rejected_{name}"} for name in ("messages", "conversations")),
@@ -182,14 +185,14 @@ _LISTS = {
 
 def lists_in(rows: Sequence[Any]) -> frozenset[str]:
     """Return the columns with lists or conversations printed as text, as in CSV files: `[{'role': 'user', ...}]`."""
-    texts = (
-        (name, value)
-        for row in rows
-        if isinstance(row, Mapping)
-        for name, value in row.items()
-        if isinstance(value, str)
-    )
-    return frozenset(name for name, text in texts if as_list(name, text) is not text)
+    columns = set()
+    for row in rows:
+        if not isinstance(row, Mapping):
+            continue
+        for name, value in row.items():
+            if isinstance(value, str) and as_list(name, value) is not value:
+                columns.add(name)
+    return frozenset(columns)
 
 
 def as_list(name: str, text: str) -> Any:
@@ -537,7 +540,9 @@ def named(name: str, *, prompts: bool = False) -> Format:
     if name in known:
         return known[name]
     near = difflib.get_close_matches(name, known, n=3, cutoff=0.4)
-    guess = t("Did you mean {near}? ", listed(near, " or ")) if near else ""
+    guess = ""
+    if near:
+        guess = t("Did you mean {near}? ", listed(near, " or "))
     raise UserError(t("unknown format {name!r}", name), fix=guess + t("Known: auto, {names}", ", ".join(known)))
 
 
@@ -547,7 +552,8 @@ def recognise(rows: Sequence[Any], where: str, *, prompts: bool = False, typed: 
     name, count = votes.most_common(1)[0]
     if name and 2 * count > len(rows):
         return formats(prompts=prompts)[name]
-    if seen := ", ".join(f"{name} ({count})" for name, count in votes.items() if name):
+    seen = ", ".join(f"{name} ({count})" for name, count in votes.items() if name)
+    if seen:
         what = t("the first {n} rows have no common format: {formats}, unknown ({unknown})", len(rows), seen, votes[""])
         raise UserError(what, where=where, fix="Split the file by format, or set data.format")
     raise _explain_unknown_format(rows, typed or rows, where)

@@ -282,7 +282,9 @@ def compared(row: Row) -> Example:
             return _table_row(row)
         if verdict is None:
             raise RowError("not_judged", f"{name} is {row[name]!r}")
-        strength = abs(verdict) if layout.outcome is _strength and verdict else None
+        strength = None
+        if layout.outcome is _strength and verdict:
+            strength = abs(verdict)
         annotator = name if len(layout.verdicts) > 1 else None
         comparisons.append(Comparison(0, 1, layout.outcome(verdict), strength=strength, annotator=annotator))
     return example(row, prompt, responses, (*layout.columns, *used), comparisons=tuple(comparisons))
@@ -553,10 +555,11 @@ def _texts(value: Any) -> list[str]:
 def webgpt(row: Row) -> Example:
     """Parse WebGPT: a question, two answers and their scores, whose sum is 0."""
     (question,) = need(row, "question")
-    text = question.get("full_text") if isinstance(question, Mapping) else question
+    if isinstance(question, Mapping):
+        question = question.get("full_text")
     responses = [Response(text_of(row[f"answer_{n}"]), score=score(row[f"score_{n}"])) for n in (0, 1)]
     used = ("question", *(f"{name}_{n}" for name in ("answer", "score", "tokens") for n in (0, 1)))
-    return example(row, prompt_of(text), responses, used)
+    return example(row, prompt_of(question), responses, used)
 
 
 def summaries(row: Row) -> Example:

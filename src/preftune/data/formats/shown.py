@@ -22,12 +22,9 @@ def shown_numbers(path: Path, sheet: str) -> dict[tuple[int, int], str]:
     if not zipfile.is_zipfile(path) or path.suffix.lower() not in (".xlsx", ".xlsm"):
         return {}
     book = openpyxl.load_workbook(path, read_only=True, data_only=True)
-    numbers = [
-        cell
-        for row in book[sheet].iter_rows()
-        for cell in row
-        if cell.data_type == "n" and isinstance(cell.value, int | float)
-    ]
+    numbers = []
+    for row in book[sheet].iter_rows():
+        numbers += [cell for cell in row if cell.data_type == "n" and isinstance(cell.value, int | float)]
     texts = {(cell.row, cell.column - 1): as_shown(cell.value, cell.number_format) for cell in numbers}
     return {place: text for place, text in texts.items() if text is not None}
 

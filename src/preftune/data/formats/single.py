@@ -134,7 +134,10 @@ def advertise_gen(row: Row) -> Example:
 def question_answer(row: Row) -> Example:
     """Parse GSM8K's `question` and `answer`. The final result marked in the answer is the reference answer."""
     question, answer = need(row, "question", "answer")
-    prompt = messages(question) if isinstance(question, list) else as_turns(text_of(question))
+    if isinstance(question, list):
+        prompt = messages(question)
+    else:
+        prompt = as_turns(text_of(question))
     if isinstance(answer, int | float):
         answer = str(answer)
     answer = text_of(answer)
@@ -248,7 +251,9 @@ def chatgpt(row: Row) -> Example:
 
 def _branch(nodes: Mapping[str, Any], last: Any) -> Iterator[Mapping[str, Any]]:
     """Yield the messages from the root to `last`. The tree branches where a turn was edited or regenerated."""
-    place: Any = last if last in nodes else next(reversed(list(nodes)), None)
+    place = last
+    if place not in nodes:
+        place = next(reversed(list(nodes)), None)
     path: list[Any] = []
     while place in nodes and len(path) < len(nodes):
         path.append(nodes[place].get("message"))

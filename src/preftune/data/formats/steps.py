@@ -85,8 +85,10 @@ LAYOUTS = tuple(known[:3] for known in _KNOWN)
 
 def judged(row: Row) -> Example:
     """Parse one solution with a label for each step."""
-    layout = next((known for known in _KNOWN if all(name in row for name in known[:3])), None)
-    if layout is None:
+    for layout in _KNOWN:
+        if all(name in row for name in layout[:3]):
+            break
+    else:
         raise RowError("missing_field", "steps and their labels")
     texts = [str(text).strip() for text in need_list(row[layout.steps], layout.steps)]
     steps = [

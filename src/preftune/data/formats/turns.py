@@ -5,7 +5,7 @@ Text is unchanged.
 
 from __future__ import annotations
 
-import re
+from itertools import chain, zip_longest
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import zip_longest
@@ -220,7 +220,8 @@ def exchanges(src: Any, tgt: Any, *, asks: bool) -> tuple[Message, ...]:
     expected_replies = len(users) - 1 if asks else len(users)
     if len(replies) != expected_replies:
         raise RowError("turns_mismatch", f"{len(users)} src turns and {len(replies)} tgt turns")
-    return in_turn(text for exchange in zip_longest(users, replies) for text in exchange if text is not None)
+    alternating = chain.from_iterable(zip_longest(users, replies))
+    return in_turn(text for text in alternating if text is not None)
 
 
 def _list_turn_texts(value: Any) -> list[str]:
@@ -234,7 +235,9 @@ def _list_turn_texts(value: Any) -> list[str]:
 
 def as_turns(prompt: Prompt) -> tuple[Message, ...]:
     """Return the turns of a prompt; plain text is one user turn."""
-    return (Message("user", prompt),) if isinstance(prompt, str) else prompt
+    if isinstance(prompt, str):
+        return (Message("user", prompt),)
+    return prompt
 
 
 def images_in(prompt: str | Sequence[Message]) -> tuple[str, ...]:
@@ -323,9 +326,8 @@ def response_of(value: Any, prompt_field: Any = None, *, field: str = "response"
     if isinstance(value, list | Mapping):
         turns = messages(value if isinstance(value, list) else [value])
         if len(turns) != 1:
-            raise RowError(
-                "wrong_response_count" if turns else "empty_response", f"{field} has {len(turns)} turns, not one"
-            )
+            reason = "wrong_response_count" if turns else "empty_response"
+            raise RowError(reason, f"{field} has {len(turns)} turns, not one")
         if turns[0].role != "assistant":
             raise RowError("no_response", f"{field} is a {turns[0].role} turn")
         return response_from(turns[0])
@@ -386,7 +388,8 @@ def shared_turns(conversations: Sequence[Sequence[Message]]) -> int:
     while shared < limit and all(turns[shared] == conversations[0][shared] for turns in conversations):
         shared += 1
     if shared == 0:
-        raise RowError("prompts_differ" if len(conversations) > 1 else "empty_prompt")
+        reason = "prompts_differ" if len(conversations) > 1 else "empty_prompt"
+        raise RowError(reason)
     return shared
 
 

@@ -190,7 +190,11 @@ def _join_header(rows: list[list[Any]], wide: list[tuple[int, int, int]]) -> Non
 
     Each item of `wide` is (row, first column, last column).
     """
-    header = next((number for number, row in enumerate(rows[:-1]) if sum(cell != "" for cell in row) > 1), 0)
+    header = 0
+    for number, row in enumerate(rows[:-1]):
+        if sum(cell != "" for cell in row) > 1:
+            header = number
+            break
     groups = [(left, right) for top, left, right in wide if top == header]
     if not groups:
         return

@@ -344,7 +344,10 @@ class _Conversion:
         if is_outscored(record, self.best):
             self.left_out[t("with a lower score than another response to the same prompt")] += 1
             return []
-        parts = _pairs(record) if self.pairs else _singles(record, self.labelled)
+        if self.pairs:
+            parts = _pairs(record)
+        else:
+            parts = _singles(record, self.labelled)
         if not parts:
             self.unpaired_labels += sum(response.label is not None for response in record.responses)
             self.left_out[
@@ -384,7 +387,10 @@ class _Conversion:
             raise UserError(
                 t("the record has a value that JSON cannot hold: {error}", error), where=part.where, fix="Remove it"
             ) from None
-        form = FORMATS["preftune"] if self.format == "preftune" else recognise([row], "a written row")
+        if self.format == "preftune":
+            form = FORMATS["preftune"]
+        else:
+            form = recognise([row], "a written row")
         back = form.record(row, part.where)
         if isinstance(back, Dropped):
             self.left_out[t("that could not be read back ({reason})", back.reason)] += 1

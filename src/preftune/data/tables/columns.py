@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from ruamel.yaml import YAML, YAMLError
@@ -39,14 +39,11 @@ class Table:
     """The flat columns of a table with their parsed names and cells, and the fields assigned to them so far."""
 
     def __init__(self, rows: Sequence[Mapping[str, Any]], named: Columns) -> None:
-        nested = {
-            name
-            for row in rows
-            for name, value in row.items()
-            if isinstance(value, list | Mapping) and not are_turns(value)
-        }
+        nested: set[str] = set()
+        for row in rows:
+            nested |= {name for name, value in row.items() if _is_nested(value)}
         self.count = len(rows)
-        names = [name for name in dict.fromkeys(name for row in rows for name in row) if name not in nested]
+        names = [name for name in _list_names(rows) if name not in nested]
         self.cells: dict[str, list[Any]] = {}
         for name in names:
             self.cells[name] = [row[name] for row in rows if not is_missing(row.get(name))]
@@ -142,6 +139,14 @@ class Table:
         return self.most(column, lambda cell: str(cell).rstrip().endswith(("?", "？")))
 
 
+def _list_names(rows: Iterable[Mapping[str, Any]]) -> list[str]:
+    return list(dict.fromkeys(name for row in rows for name in row))
+
+
+def _is_nested(value: Any) -> bool:
+    return isinstance(value, list | Mapping) and not are_turns(value)
+
+
 def _may_be_text(value: Any) -> bool:
     return isinstance(value, str | list) and not is_truth(value) and number_or_none(value) is None
 
@@ -190,7 +195,7 @@ def as_typed(columns: Columns, rows: Sequence[Any]) -> Columns:
 
     They may also add notes: `Preference (1 = a, 5 = b)`.
     """
-    names = list(dict.fromkeys(name for row in rows if isinstance(row, Mapping) for name in row))
+    names = _list_names(row for row in rows if isinstance(row, Mapping))
     return {field: _match_column(column, names) for field, column in columns.items()}
 
 

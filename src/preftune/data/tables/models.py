@@ -44,7 +44,9 @@ def with_models(row: Mapping[str, Any], responses: Sequence[Response]) -> Sequen
     column = _model_column(tuple(row))
     if column is None or not responses:
         return responses
-    models = row[column] if isinstance(row[column], list) else [row[column]] * len(responses)
+    models = row[column]
+    if not isinstance(models, list):
+        models = [models] * len(responses)
     if len(models) != len(responses):
         return responses
     return list(map(by_model, responses, models))

@@ -187,7 +187,7 @@ def read_name(column: str) -> ColumnName:
     side = _find_side(words)
     content_words = [word for word in words if word != side and "filler" not in meanings(word)]
     roles = [role for word in content_words for role in sorted(_ROLES & meanings(word))]
-    qualities = frozenset(quality for word in content_words for quality in _QUALITIES if quality in meanings(word))
+    qualities = frozenset(_QUALITIES) & {meaning for word in content_words for meaning in meanings(word)}
     denied = any("not" in meanings(word) for word in content_words)
     unknown = tuple(word for word in content_words if not meanings(word))
     return ColumnName(words, roles[-1] if roles else "", side, qualities, denied, unknown)

@@ -49,7 +49,8 @@ def about_people(rows: Sequence[Mapping[str, Any]], taken: Sequence[str], named:
     plain = {plain_name(name).removeprefix("your_"): name for name in reversed(list(cells))}
 
     def listed_for(*fields: str) -> list[str]:
-        return [plain[name] for field in fields for name in column_names(field) if name in plain]
+        names = [name for field in fields for name in column_names(field)]
+        return [plain[name] for name in names if name in plain]
 
     def specificity(name: str) -> tuple[int, bool]:
         return len(set(map(str, cells.get(name, [])))), plain_name(name).startswith("annotator")
@@ -66,7 +67,10 @@ def about_people(rows: Sequence[Mapping[str, Any]], taken: Sequence[str], named:
         "time": next(times, None),
         "seconds": next(durations, None),
     }
-    columns = {field: named.get(field) or column for field, column in detected.items() if field in named or column}
+    columns = {}
+    for field, column in detected.items():
+        if field in named or column:
+            columns[field] = named.get(field) or column
     time_cells = cells.get(columns.get("time", ""), ())  # type: ignore[arg-type]  # no column is None
     return AboutPeople(columns, dates_in(time_cells))  # type: ignore[arg-type]
 

@@ -36,7 +36,7 @@ class Note(Message):
     options: tuple[Columns, ...]
 
     def __new__(cls, text: str, *options: Columns) -> Self:
-        """`options` are named in the text."""
+        """Create a note whose `text` mentions the `options`."""
         message = t(text)
         assert isinstance(message, Message)
         line = super().__new__(cls, message.forms, message.fields)
@@ -56,7 +56,7 @@ class Question(Unused):
     columns: Columns
 
     def __new__(cls, column: str, field: str, columns: Columns, first: str = "", more: str = "") -> Question:
-        """`first` is what to do before the column can be used, and `more` is a further condition."""
+        """Create a question. `first` is what to do before the column can be used; `more` is a further condition."""
         to_do = t(first) if first else t("add {option}", as_option(columns))
         text = t(
             "'{column}' is not used. If it is {meaning}{more}, {to_do}.", column, t(_MEANINGS[field]), t(more), to_do

@@ -186,9 +186,9 @@ def find_responses(table: Table) -> None:
     """Assign several response columns: by side, by the names in a verdict, by model, or as better and worse."""
     if any(map(is_response, table.fields)):
         return
-    in_verdicts = {
-        plain_name(str(cell)) for column in table.free if table.names_columns(column) for cell in table.cells[column]
-    }
+    in_verdicts: set[str] = set()
+    for column in filter(table.names_columns, table.free):
+        in_verdicts |= {plain_name(str(cell)) for cell in table.cells[column]}
     several = [
         column for column in table.free if plain_name(column) in in_verdicts or _has_model_responses(table, column)
     ]
@@ -344,7 +344,9 @@ def find_prompt(table: Table) -> None:
 def _prompts(table: Table, without: Iterable[str]) -> list[str]:
     """Return the likeliest prompt columns: by name, or else by their cells."""
     free = {column: name for column, name in table.free.items() if column not in without and table.may_be_texts(column)}
-    spoken = ("text", "") if any(_speaks(table, column) for column in table.names) else ("text",)
+    spoken = ["text"]
+    if any(_speaks(table, column) for column in table.names):
+        spoken.append("")
     by_name = [
         column for column, name in free.items() if name.role == "prompt" or (name.role in spoken and name.says("user"))
     ]

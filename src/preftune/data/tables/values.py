@@ -247,12 +247,10 @@ def about_scales(rated: Mapping[str, Sequence[Any]], scales: Mapping[str, Scale]
     text = "In {column!r} 1 is the best, so it counts as {worst}, and {worst} as 1."
     lines = [t(text, column, scale.worst) for column, scale in scales.items() if scale.worst]
     in_words = {column: scale for column, scale in scales.items() if scale.in_words}
-    points = {
-        str(cell).strip(): scale.read(cell) or 0
-        for column, scale in in_words.items()
-        for cell in rated[column]
-        if scale.reads(cell)
-    }
+    points = {}
+    for column, scale in in_words.items():
+        for cell in filter(scale.reads, rated[column]):
+            points[str(cell).strip()] = scale.read(cell) or 0
     words = ", ".join(f"{word} {points[word]:g}" for word in sorted(points, key=lambda word: points[word]))
     if words:
         lines.append(t("These words count as points: {words}.", words))
