@@ -5,10 +5,10 @@ Text is unchanged.
 
 from __future__ import annotations
 
-from itertools import chain, zip_longest
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import Any
 
 from preftune.data.formats.tools import CALLS, TEXTS, TURN_FIELDS, calls_in, said, turn_extra
