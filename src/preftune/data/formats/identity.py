@@ -154,7 +154,7 @@ def _joinable(rows: Sequence[Example]) -> bool:
 
 
 def about_joined(before: Sequence[Example], joined: Sequence[Example]) -> str:
-    """Return the notice about `merge_by_prompt`."""
+    """Return the notice about `merge_records_by_prompt`."""
     text = "{n:,} rows with one response each are {prompts:,} prompts whose responses are compared."
     if any(len(example.responses) != 1 for example in before):
         text = "{n:,} records of several files are {prompts:,} prompts whose responses are compared."

@@ -9,7 +9,7 @@ from functools import lru_cache
 from itertools import chain, combinations
 from typing import Any, NamedTuple
 
-from preftune.data.formats.fields import Row, example, judged, need, need_list, prompt_in, ranking, score
+from preftune.data.formats.fields import Row, example, judged, need, need_list, prompt_in, ranking
 from preftune.data.formats.turn_labels import read_turn_feedback
 from preftune.data.formats.turns import (
     as_turns,
@@ -27,7 +27,7 @@ from preftune.data.reasons import RowError
 from preftune.data.records import Comparison, Example, Message, Response
 from preftune.data.tables.models import by_model
 from preftune.data.tables.names import ATTRIBUTES, SIDE_WORDS, column_names, plain_name
-from preftune.data.tables.values import is_missing, is_truth, structure, truth
+from preftune.data.tables.values import is_missing, is_truth, score, structure, truth
 from preftune.data.tables.verdicts import best, is_both_bad, is_skip, legend, on_screen, ranks, towards_first, worst
 
 # --- in a list --------------------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from preftune.data.formats.fields import ALPACA_PROMPT, Row, alpaca_prompt, example, label, need, prompt_in, single
+from preftune.data.formats.fields import ALPACA_PROMPT, Row, alpaca_prompt, example, need, prompt_in, single
 from preftune.data.formats.transcripts import conversation_in
 from preftune.data.formats.turns import (
     as_turns,
@@ -20,7 +20,7 @@ from preftune.data.formats.turns import (
 )
 from preftune.data.reasons import RowError
 from preftune.data.records import Example, Message, Response
-from preftune.data.tables.values import is_missing, is_truth
+from preftune.data.tables.values import is_missing, is_truth, label
 
 
 def trl_completion(row: Row, labels: Sequence[str] = ()) -> Example:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from preftune.data.formats.fields import Row, example, need_list, score
+from preftune.data.formats.fields import Row, example, need_list
 from preftune.data.formats.turns import prompt_of
 from preftune.data.reasons import RowError
 from preftune.data.records import Comparison, Example, Response, SpanLabel, StepLabel
+from preftune.data.tables.values import score
 
 RIGHT = 1.0
 NEUTRAL = 0.0
