@@ -23,11 +23,38 @@ from preftune.runs.hub import go_on_with
 from preftune.runs.manifest import RunManifest, flat, is_in, read_manifest
 
 MAY_CHANGE = frozenset(
-    {"output", "resume", "restart", "save_every", "keep_checkpoints", "threads", "device", "shard", "tokens_per_microbatch", "cluster"}
+    {
+        "output",
+        "resume",
+        "restart",
+        "save_every",
+        "keep_checkpoints",
+        "threads",
+        "device",
+        "shard",
+        "tokens_per_microbatch",
+        "cluster",
+    }
     | {"sequence_parallel", "sync_each_microbatch"}
-    | {"keep_models", "keep_responses", "report_to", "run_name", "project", "show_responses", "ability_test", "safety_test", "callbacks"}
+    | {
+        "keep_models",
+        "keep_responses",
+        "report_to",
+        "run_name",
+        "project",
+        "show_responses",
+        "ability_test",
+        "safety_test",
+        "callbacks",
+    }
     | {"gradient_checkpointing", "offload", "pairs_per_microbatch"}
-    | {"rollout.cache_gb", *(f"rollout.vllm.{name}" for name in ("python", "urls", "remote", "weights", "parallel", "timeout", "patience"))}
+    | {
+        "rollout.cache_gb",
+        *(
+            f"rollout.vllm.{name}"
+            for name in ("python", "urls", "remote", "weights", "parallel", "timeout", "patience")
+        ),
+    }
 )
 """Config keys that may have another value when a run continues: they change no result beyond rounding."""
 
@@ -73,7 +100,9 @@ def as_begun(config: Config, console: Console) -> Config:
     elif run.model_commit:
         go_on_with(hub_name(config.model), run.model_commit)
     kept = {key: value for key, value in _left_out(config, then) if not is_in(key, MAY_CHANGE) and not _gave(run, key)}
-    kept = {key: value for key, value in kept.items() if "***" not in json.dumps(value)}  # a secret that was not recorded
+    kept = {
+        key: value for key, value in kept.items() if "***" not in json.dumps(value)
+    }  # a secret that was not recorded
     if not kept:
         return config
     words = [f"{key}={json.dumps(value)}" for key, value in kept.items()]
@@ -83,7 +112,9 @@ def as_begun(config: Config, console: Console) -> Config:
         return config
     if os.environ.get("RANK", "0") == "0":
         console.print(
-            t("This run goes on with the settings that it began with: {settings}", ", ".join(words)), soft_wrap=True, markup=False
+            t("This run goes on with the settings that it began with: {settings}", ", ".join(words)),
+            soft_wrap=True,
+            markup=False,
         )
     return begun
 

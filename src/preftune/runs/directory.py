@@ -53,14 +53,18 @@ class RunDirectory:
             self.path.mkdir(parents=True, exist_ok=True)
             self._lock = _lock(self.path / LOCK_FILE)
             try:
-                replace_file(self.path / ".writable", b"")  # an old lock file may be writable where the directory no longer is
+                replace_file(
+                    self.path / ".writable", b""
+                )  # an old lock file may be writable where the directory no longer is
                 (self.path / ".writable").unlink()
             except BaseException:
                 self._lock.close()
                 raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         try:
             if self._written and self._written.status == "running":
                 with suppress(UserError) if error else nullcontext():  # the first error is the one to show
@@ -111,14 +115,21 @@ class RunDirectory:
         here = [name for name in (RUN_FILE, METRICS_FILE, CHECKPOINTS, FINAL) if (self.path / name).exists()]
         if not here:
             if mode == "require":
-                raise self._refusal("resume=require, but this directory holds no run", "Correct the output, or leave resume out.")
+                raise self._refusal(
+                    "resume=require, but this directory holds no run", "Correct the output, or leave resume out."
+                )
             return "fresh"
-        move_away = t("Choose another output, or begin anew with restart=true, which keeps the old run in {path}", free_name(self.path))
+        move_away = t(
+            "Choose another output, or begin anew with restart=true, which keeps the old run in {path}",
+            free_name(self.path),
+        )
         if mode == "never":
             raise self._refusal("resume=never, but this directory holds a run", move_away)
         previous = self.manifest()
         if previous is None:
-            what = t("it holds {files} but no {file}, so it is not known what was trained here", ", ".join(here), RUN_FILE)
+            what = t(
+                "it holds {files} but no {file}, so it is not known what was trained here", ", ".join(here), RUN_FILE
+            )
             raise self._refusal(what, move_away)
         if changed := listed(changes(as_today(previous), current, may_change), "; "):
             what = t("this folder has a run with other settings: {changes}", changed)

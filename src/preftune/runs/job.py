@@ -56,16 +56,22 @@ class Job:
             if not self.world.first:
                 self.console = Console(quiet=True)
             say = lambda line: self.console.print(line, style="yellow", soft_wrap=True, markup=False, highlight=False)
-            self.trackers = stack.enter_context(Trackers(self.config.report_to if self.world.first else (), self.output, say))
+            self.trackers = stack.enter_context(
+                Trackers(self.config.report_to if self.world.first else (), self.output, say)
+            )
             self.callbacks = Callbacks(self.config.callbacks)
             self.directory = stack.enter_context(RunDirectory(self.output)) if self.world.first else None
             self._stack = stack.pop_all()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self._stack.__exit__(kind, error, trace)
         if isinstance(error, Stopped) and self.config.restart:
-            self.console.print("To continue this run, leave out restart=true: it begins anew each time.", soft_wrap=True)
+            self.console.print(
+                "To continue this run, leave out restart=true: it begins anew each time.", soft_wrap=True
+            )
 
     def begin(
         self,
@@ -89,28 +95,49 @@ class Job:
         """
         finished = False
         if self.directory is not None:
-            if self.config.restart and (aside := self.directory.set_aside([name for names in hashes for name in names.split(", ")])):
+            if self.config.restart and (
+                aside := self.directory.set_aside([name for names in hashes for name in names.split(", ")])
+            ):
                 self.stop.kept = NOTHING
                 self.console.print(t("The old run is now in {folder}. This one begins anew.", aside), soft_wrap=True)
             config = self.config.model_dump(mode="json")
             session = RunSession.begin([sys.executable, *sys.argv], torch.get_num_threads())
-            parents = [str(path) for name in (self.config.model, self.config.reference) if name and is_run(path := Path(name).parent)]
+            parents = [
+                str(path)
+                for name in (self.config.model, self.config.reference)
+                if name and is_run(path := Path(name).parent)
+            ]
             current = RunManifest.begin(
-                method, config, session=session, given=given(self.config), data=hashes, judgements=judgements or {}, read_as=read_as or {},
-                model_hash=model_hash, model_commit=commit_of(self.config.model), parents=parents, split=split,
-            )  # fmt: skip
+                method,
+                config,
+                session=session,
+                given=given(self.config),
+                data=hashes,
+                judgements=judgements or {},
+                read_as=read_as or {},
+                model_hash=model_hash,
+                model_commit=commit_of(self.config.model),
+                parents=parents,
+                split=split,
+            )
             read = partial(as_today, type(self.config))
             previous = self.directory.manifest()
             more = changed_to_go_on(self.config, read(previous).config) if can_grow and previous else set[str]()
-            may_read = COLUMNS if previous and (previous.read_as or counts_tokens) else frozenset[str]()  # the records are compared
-            decision = self.directory.decide_resume(current, self.config.resume, may_change=MAY_CHANGE | more | may_read, as_today=read)
+            may_read = (
+                COLUMNS if previous and (previous.read_as or counts_tokens) else frozenset[str]()
+            )  # the records are compared
+            decision = self.directory.decide_resume(
+                current, self.config.resume, may_change=MAY_CHANGE | more | may_read, as_today=read
+            )
             finished = decision == "finished" and self.directory.final.is_dir() and not more
             if more:
                 self._go_further(more)
             if not finished:
                 self.directory.write_manifest(previous.resumed(current) if previous else current)
         if self.world.share(finished):
-            self.console.print(t("This run is finished: its model is in {folder}.", self.output / FINAL), soft_wrap=True)
+            self.console.print(
+                t("This run is finished: its model is in {folder}.", self.output / FINAL), soft_wrap=True
+            )
             return False
         return True
 
@@ -120,7 +147,9 @@ class Job:
             if not (self.output / FINAL).is_dir():
                 return  # it was stopped before its first checkpoint, and begins
             fix = t("Start a new run from its model: model={model}", self.output / FINAL)
-            raise UserError("this run has no checkpoint, so it cannot be trained for longer", where=str(self.output), fix=fix)
+            raise UserError(
+                "this run has no checkpoint, so it cannot be trained for longer", where=str(self.output), fix=fix
+            )
         line = "This run is trained for longer and goes on from its last checkpoint."
         line += " An alarm ended it there; no alarm ends it now." if "alarms" in changed else ""
         if "epochs" in changed and (self.config.schedule != "constant" or self.config.warmup):

@@ -82,20 +82,29 @@ def _cache(
         each = [sizes(record) for record in records]
         if world.share(not file.exists()):
             with meter(console, work, len(records)) as shown:
-                for done in _write(records, list(map(sum, each)), compute, file, setup.config.tokens_per_microbatch, world):
+                for done in _write(
+                    records, list(map(sum, each)), compute, file, setup.config.tokens_per_microbatch, world
+                ):
                     shown.at(done * world.batches[0])
         (rows,) = world.share([one.numpy() for one in load_file(file).values()] if world.first else None)
         if len(rows) != sum(map(sum, each)):
             raise ValueError(f"{file} has {len(rows)} rows for {sum(map(sum, each))} places")
         parts = iter(np.split(rows, np.cumsum([size for own in each for size in own])[:-1]))
-        return replace(data, tokenized=[put(record, [next(parts) for _ in own]) for record, own in zip(records, each, strict=True)])
+        return replace(
+            data, tokenized=[put(record, [next(parts) for _ in own]) for record, own in zip(records, each, strict=True)]
+        )
 
     setup.train, setup.held_out = known(setup.train), setup.held_out and known(setup.held_out)
 
 
 @torch.no_grad()
 def _write(
-    records: Sequence[TokenizedRecord], sizes: Sequence[int], compute: Callable[[Batch], Tensor], file: Path, budget: int, world: Processes
+    records: Sequence[TokenizedRecord],
+    sizes: Sequence[int],
+    compute: Callable[[Batch], Tensor],
+    file: Path,
+    budget: int,
+    world: Processes,
 ) -> Iterator[int]:
     """Write what is computed of all records to `file`; yields how many records this process has done."""
     values: dict[int, Any] = {}

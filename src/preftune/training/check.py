@@ -47,7 +47,9 @@ def checks(setup: Setup, *, everything: bool) -> Iterator[Line]:
     some = tokenized if everything else [record for record in tokenized if _record(record) in first]
     yield Line("records", bool(tokenized), setup.train.sentence())
     yield _one_bos(setup, some)
-    turns = [replace(record, loss_mask=None) for record in some] if setup.loss.token_scores else some  # only steps' ends are in their loss
+    turns = (
+        [replace(record, loss_mask=None) for record in some] if setup.loss.token_scores else some
+    )  # only steps' ends are in their loss
     yield _turn_ends(setup, turns)
     yield _round_trip(setup, turns)
     yield _loss_carried(some)
@@ -86,10 +88,14 @@ def _turn_ends(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
     name, end = "EOS on finished responses", setup.tokenizer.turn_end
     for record in tokenized:
         for ids, finished in assistant_turns(record):
-            if finished and ids[-1] != end and ids[-1] not in setup.tokenizer.special:  # some templates end tool calls with another token
+            if (
+                finished and ids[-1] != end and ids[-1] not in setup.tokenizer.special
+            ):  # some templates end tool calls with another token
                 return Line(name, False, t("{where}: a finished response does not end with {token}", record.where, end))
     text = setup.tokenizer.decode([end], special=True)
-    return Line(name, True, t("{token!r} ends every finished response and is trained on; a cut response has none", text))
+    return Line(
+        name, True, t("{token!r} ends every finished response and is trained on; a cut response has none", text)
+    )
 
 
 def _round_trip(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
@@ -117,7 +123,9 @@ def _round_trip(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
     if odd:
         return Line(name, False, t("{n} responses decode to another text, for instance {where}", len(odd), odd[0]))
     if lost:
-        return Line(name, False, t("{n} records lack a turn that should carry loss, for instance {where}", len(lost), lost[0]))
+        return Line(
+            name, False, t("{n} records lack a turn that should carry loss, for instance {where}", len(lost), lost[0])
+        )
     return Line(name, True, t("tokens decode to the response's own text in {n} finished responses", looked))
 
 
@@ -140,7 +148,9 @@ def _loss_carried(tokenized: Sequence[TokenizedRecord]) -> Line:
     for record in tokenized:
         if record.response_tokens == 0:
             return Line("every record carries loss", False, t("{where}: no token carries loss", record.where))
-    return Line("every record carries loss", True, t("{n:,} response tokens", sum(t.response_tokens for t in tokenized)))
+    return Line(
+        "every record carries loss", True, t("{n:,} response tokens", sum(t.response_tokens for t in tokenized))
+    )
 
 
 def _layouts(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
@@ -156,7 +166,9 @@ def _first_loss(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
     learner, expected = setup.learner, setup.loss.first_loss(tokenized, setup.config.method)
     loss = learner.evaluate(list(tokenized))["loss"]
     if not math.isfinite(loss):
-        return Line("first loss", False, t("{loss} on {n} records: the model's numbers are not finite", loss, len(tokenized)))
+        return Line(
+            "first loss", False, t("{loss} on {n} records: the model's numbers are not finite", loss, len(tokenized))
+        )
     if expected is None or setup.config.reference is not None:
         return Line("first loss", True, t("{loss:.4f}, finite", loss))
     cached = tokenized[0].reference_logprobs is not None and setup.compute != torch.float32
@@ -195,7 +207,9 @@ _SAME_TOKENS = re.compile(r"(<[^<>\s]+>)\1{3,}")
 
 def as_read(tokenizer: ChatTokenizer, record: TokenizedRecord) -> Text:
     """A record as the model reads it: control tokens are visible, and tokens in the loss are green and between « and »."""
-    text = Text(spoken(t("One record as the model reads it ({where}), trained tokens between « and »:\n  ", record.where)))
+    text = Text(
+        spoken(t("One record as the model reads it ({where}), trained tokens between « and »:\n  ", record.where))
+    )
     text.append(_short(tokenizer, record.prompt))
     for n, ids in enumerate(record.responses):
         text.append("\n  " if len(record.responses) > 1 else "")
@@ -210,7 +224,9 @@ def as_read(tokenizer: ChatTokenizer, record: TokenizedRecord) -> Text:
 def prompt_as_read(tokenizer: ChatTokenizer, example: Example) -> Text:
     """A prompt as the model reads it before it responds."""
     ids = np.asarray(tokenizer.encode_prompt(example.prompt, example.tools))
-    return Text(spoken(t("One prompt as the model reads it ({where}):\n  {text}", example.where, _short(tokenizer, ids))))
+    return Text(
+        spoken(t("One prompt as the model reads it ({where}):\n  {text}", example.where, _short(tokenizer, ids)))
+    )
 
 
 def _short(tokenizer: ChatTokenizer, ids: np.ndarray) -> str:

@@ -34,7 +34,9 @@ def progress_note(step: Figures, held_out: Figures) -> str:
     held-out accuracy and margin once they are known.
     """
     if "prompts_drawn" in step:
-        return _words(step, "score", *(["equal_scores"] if step.get("equal_scores") else []), "teacher_gap", "kl_response")
+        return _words(
+            step, "score", *(["equal_scores"] if step.get("equal_scores") else []), "teacher_gap", "kl_response"
+        )
     if "accuracy" in held_out:
         return listed([t("held-out {figures}", _words(held_out, "accuracy", "margin")), _words(step, "loss")])
     return _words(step, "accuracy", "margin", "loss")
@@ -53,11 +55,15 @@ def about_hint(first: Figures) -> tuple[bool, str]:
     """Whether a teacher is seen to be better for what it reads, and a line about it, from the metrics of the first rollout."""
     gain, low, high, pairs = (first.get(f"hint_gain{end}") for end in ("", "_low", "_high", "_pairs"))
     if gain is None or low is None or high is None:
-        return False, t("Whether what the teacher reads makes it better is not known: the data has too few pairs of answers to try it on.")
+        return False, t(
+            "Whether what the teacher reads makes it better is not known: the data has too few pairs of answers to try it on."
+        )
     figures = t("{gain:+.1f} nats, 95% interval {low:+.1f} to {high:+.1f}, {pairs:.0f} pairs", gain, low, high, pairs)
     if low > 0:
         return True, t("What the teacher reads moves it towards the better answers in the data ({figures}).", figures)
-    line = t("What the teacher reads does not clearly move it towards the better answers in the data ({figures}).", figures)
+    line = t(
+        "What the teacher reads does not clearly move it towards the better answers in the data ({figures}).", figures
+    )
     return False, line + t(
         " It may teach nothing good. Give it example answers, take a larger model as the teacher, or train on the preferences."
     )
@@ -69,7 +75,9 @@ def hint_warning(rows: Iterable[Mapping[str, Any]]) -> str:
     return line if first and not better else ""
 
 
-def second_half_gain(half: Mapping[str, float], whole: Mapping[str, float], prompts: Mapping[str, str]) -> dict[str, float]:
+def second_half_gain(
+    half: Mapping[str, float], whole: Mapping[str, float], prompts: Mapping[str, str]
+) -> dict[str, float]:
     """Return how much the held-out accuracy rose in the second half of the first epoch, with its 95% interval.
 
     From what a model had right of each record after half of its first pass over the data and at its end; `prompts` names their prompts.
@@ -95,7 +103,10 @@ def second_half_gain(half: Mapping[str, float], whole: Mapping[str, float], prom
 
 def describe_second_half(metrics: Figures) -> str:
     """Say whether the model was still improving in the second half of its first epoch; empty if the run has not measured it."""
-    known = [_known(metrics, name) for name in ("half_accuracy", "whole_accuracy", "data_gain", "data_gain_low", "data_gain_high")]
+    known = [
+        _known(metrics, name)
+        for name in ("half_accuracy", "whole_accuracy", "data_gain", "data_gain_low", "data_gain_high")
+    ]
     percents = [100 * share for share in known if share is not None]
     if len(percents) < len(known):
         return ""
@@ -103,7 +114,9 @@ def describe_second_half(metrics: Figures) -> str:
     if high < 100 * HARDLY:
         conclusion = t("It had almost stopped improving.")
     elif low > 0:
-        conclusion = t("It was still improving. That does not show that it needs more data: training for longer may do as much.")
+        conclusion = t(
+            "It was still improving. That does not show that it needs more data: training for longer may do as much."
+        )
     else:  # figures that show nothing would only confuse
         return plural(
             "One question is too few to say whether the model was still improving.",
@@ -124,7 +137,9 @@ def describe_second_half_with_advice(metrics: Figures) -> str:
     low, high = _known(metrics, "data_gain_low"), _known(metrics, "data_gain_high")
     if not description or low is None or high is None or low <= 0 or high < HARDLY:
         return description
-    advice = t("To test that, sweep data.limit over half and all of the records, with the same eval_data and the same number of steps.")
+    advice = t(
+        "To test that, sweep data.limit over half and all of the records, with the same eval_data and the same number of steps."
+    )
     return listed((description, advice), " ")
 
 
@@ -134,7 +149,11 @@ def _words(metrics: Figures, *names: str, intervals: bool = False) -> str:
         if (value := _known(metrics, name)) is not None:
             title, write = _SHOWN[name]
             low, high = _known(metrics, f"{name}_low"), _known(metrics, f"{name}_high")
-            between = t(" ({low} to {high})", write(low), write(high)) if intervals and low is not None and high is not None else ""
+            between = (
+                t(" ({low} to {high})", write(low), write(high))
+                if intervals and low is not None and high is not None
+                else ""
+            )
             words.append(t("{title} {value}{between}", t(title), write(value), between))
     return listed(words)
 

@@ -93,12 +93,17 @@ class Stepper(ABC):
     """Share of each record's pairs that the newest evaluation had right, by its id. It is measured where this is not None before it."""
 
     @abstractmethod
-    def losses(self, records: Sequence[Any], index: int, should_stop: Callable[[], bool]) -> Iterator[tuple[Tensor, Metrics]]:
+    def losses(
+        self, records: Sequence[Any], index: int, should_stop: Callable[[], bool]
+    ) -> Iterator[tuple[Tensor, Metrics]]:
         """Loss and metrics of each micro-batch; their sums are those of the whole step."""
 
     @abstractmethod
     def evaluate(
-        self, records: Sequence[Any], on_batch: Callable[[int], None] = lambda done: None, should_stop: Callable[[], bool] = lambda: False
+        self,
+        records: Sequence[Any],
+        on_batch: Callable[[int], None] = lambda done: None,
+        should_stop: Callable[[], bool] = lambda: False,
     ) -> dict[str, float]:
         """Loss and metrics over all of `records`, without gradient, weighted as in one large step."""
 
@@ -124,7 +129,9 @@ class Stepper(ABC):
         if not self.sharded:
             self.world.sum_gradients(self.parameters.values())
         norms = [full(torch.nn.utils.clip_grad_norm_(part.values(), self.clip_norm)) for part in self.clipped_apart()]
-        norm = torch.linalg.vector_norm(torch.stack([one.to(self.world.device) for one in norms]))  # that of no gradient is on the CPU
+        norm = torch.linalg.vector_norm(
+            torch.stack([one.to(self.world.device) for one in norms])
+        )  # that of no gradient is on the CPU
         lr = self.schedule(index)
         taken = bool(norm.isfinite()) and math.isfinite(total["loss"])
         if taken:
@@ -135,7 +142,9 @@ class Stepper(ABC):
                 moving.follow(index, index + 1)
         self.optimizer.zero_grad(set_to_none=True)
         ids, where = tuple(t.id for t in records), tuple(t.where for t in records)
-        counted = {name: value for name, value in means(total).items() if total[f"{name}/below"]}  # NaN would look like a fault
+        counted = {
+            name: value for name, value in means(total).items() if total[f"{name}/below"]
+        }  # NaN would look like a fault
         return Step(total["loss"], float(norm), lr, sum(t.tokens for t in records), counted, taken, ids, where)
 
     def lr_scale(self, name: str) -> float:
@@ -221,7 +230,9 @@ class Learner(Stepper):
 
         `survey` is the number over the whole step that it may need, `progress` the share of the run that is done.
         """
-        loss, metrics = self.record_loss(replace(self.outputs(batch), survey=survey, progress=progress), batch, self.options)
+        loss, metrics = self.record_loss(
+            replace(self.outputs(batch), survey=survey, progress=progress), batch, self.options
+        )
         return (loss * 0, {}) if batch.idle else (loss, metrics)
 
     def _shares(self, batch: Batch, outputs: Outputs) -> tuple[Tensor, Metrics, Tensor]:
@@ -230,7 +241,9 @@ class Learner(Stepper):
         A loss is a weighted sum, so that is its derivative by a factor of the record's weights.
         """
         with torch.enable_grad():
-            factor = torch.ones(len(batch.present), dtype=batch.token_weight.dtype, device=batch.token_weight.device, requires_grad=True)
+            factor = torch.ones(
+                len(batch.present), dtype=batch.token_weight.dtype, device=batch.token_weight.device, requires_grad=True
+            )
             weighted = replace(
                 batch,
                 token_weight=batch.token_weight * factor[batch.response // batch.present.shape[1]],
@@ -245,7 +258,9 @@ class Learner(Stepper):
         """The accuracy of each record: that of the batch where only its own pairs are there."""
         for own in torch.eye(len(batch.ids), dtype=torch.bool, device=batch.preference.device)[:, :, None, None]:
             rated = None if batch.target_ratings is None else batch.target_ratings.masked_fill(~own, torch.nan)
-            _, metrics = self.record_loss(outputs, replace(batch, preference=batch.preference * own, target_ratings=rated), self.options)
+            _, metrics = self.record_loss(
+                outputs, replace(batch, preference=batch.preference * own, target_ratings=rated), self.options
+            )
             above, below = metrics["accuracy"]
             yield float(above / below)
 
@@ -267,7 +282,9 @@ class Learner(Stepper):
         every = [one for part in self.world.gather(rows) for one in part]
         return survey.result(torch.cat(every)) if every else 0.0
 
-    def losses(self, records: Sequence[TokenizedRecord], index: int, should_stop: Callable[[], bool]) -> Iterator[tuple[Tensor, Metrics]]:
+    def losses(
+        self, records: Sequence[TokenizedRecord], index: int, should_stop: Callable[[], bool]
+    ) -> Iterator[tuple[Tensor, Metrics]]:
         """Loss and metrics of each micro-batch; their sums are those of the whole step."""
         progress = index / self.schedule.total if self.schedule else 0.0
         survey = self.survey(records, progress, should_stop)
@@ -304,7 +321,11 @@ class Learner(Stepper):
             outputs = replace(self.outputs(batch), survey=survey)
             loss, metrics, each = self._shares(batch, outputs)
             if self.right is not None:
-                right |= {name: share for name, share in zip(batch.ids, self._right(batch, outputs), strict=True) if math.isfinite(share)}
+                right |= {
+                    name: share
+                    for name, share in zip(batch.ids, self._right(batch, outputs), strict=True)
+                    if math.isfinite(share)
+                }
             sums.add(loss, metrics)
             shares.append((batch.ids, each.tolist()))
             done += len(batch.ids)
@@ -318,7 +339,11 @@ class Learner(Stepper):
 
     def _batches(self, records: Sequence[TokenizedRecord], reduction: Reduction | None = None) -> Iterator[Batch]:
         """Micro-batches on the device of the losses: that of the model, or the CPU if it has no float64."""
-        totals, reduction, device = Totals.of(records), reduction or self.record_loss.reduction, exact_device(self.world.device)
+        totals, reduction, device = (
+            Totals.of(records),
+            reduction or self.record_loss.reduction,
+            exact_device(self.world.device),
+        )
         parts = process_microbatches(records, self.tokens_per_microbatch, *self.world.batches)
         for number, (part, idle) in enumerate(parts, 1):
             if isinstance(self.model, FSDPModule):
@@ -330,7 +355,9 @@ class Learner(Stepper):
 
 def on_device(outputs: Outputs, device: torch.device) -> Outputs:
     """The outputs with their tensors on a device."""
-    moved: dict[str, Any] = {name: value.to(device) for name, value in vars(outputs).items() if isinstance(value, Tensor)}
+    moved: dict[str, Any] = {
+        name: value.to(device) for name, value in vars(outputs).items() if isinstance(value, Tensor)
+    }
     return replace(outputs, **moved)
 
 
@@ -378,7 +405,9 @@ class Sums:
 def means(sums: dict[str, float]) -> dict[str, float]:
     """The metrics of a step from its sums; NaN where nothing was counted."""
     names = [key.removesuffix("/above") for key in sums if key.endswith("/above")]
-    return {name: sums[f"{name}/above"] / sums[f"{name}/below"] if sums[f"{name}/below"] else float("nan") for name in names}
+    return {
+        name: sums[f"{name}/above"] / sums[f"{name}/below"] if sums[f"{name}/below"] else float("nan") for name in names
+    }
 
 
 def evaluated(sums: dict[str, float]) -> dict[str, float]:

@@ -102,7 +102,11 @@ class Loop:
         self.progress.total = self.total
         if config.reference_sync is not None and config.reference_sync.every >= self.total:
             what = t("the reference would never move: the run has {steps} steps", self.total)
-            fix = t("Set it below {steps}, or set reference_sync to null.", self.total) if self.total > 1 else "Set reference_sync to null."
+            fix = (
+                t("Set it below {steps}, or set reference_sync to null.", self.total)
+                if self.total > 1
+                else "Set reference_sync to null."
+            )
             raise UserError(what, where="reference_sync.every", fix=fix)
         learner.optimizer = optimizer_for(config, learner.parameters, learner.lr_scale)
         learner.schedule = Schedule(config.lr, self.total, config.warmup, config.schedule, config.min_lr_ratio)
@@ -115,11 +119,15 @@ class Loop:
         if step is not None:
             newest = newest or checkpoint.load(checkpoint.step_path(folder, step), verify=False)
             for problem in newest.problems:
-                job.console.print(t("[yellow]{problem}; the checkpoint before it is used[/yellow]", problem), soft_wrap=True)
+                job.console.print(
+                    t("[yellow]{problem}; the checkpoint before it is used[/yellow]", problem), soft_wrap=True
+                )
             self.learner.restore(newest.everything(self.learner.owner))
             self.source.restore(newest.state["source"])
             self.progress = Progress(**newest.state["progress"])
-            if 0 < self.progress.total < self.total:  # it is trained for longer, so what ended it before does not end it now
+            if (
+                0 < self.progress.total < self.total
+            ):  # it is trained for longer, so what ended it before does not end it now
                 self.progress.stopped, self.progress.evaluations_without_gain = "", 0
             self.progress.total = self.total
             self.done = self.saved = step
@@ -144,15 +152,25 @@ class Loop:
             if not out_of_memory(error):
                 raise
             if self.job.world.size > 1:  # the others are in the middle of the step, so nothing can be saved
-                what = t("process {rank} ran out of memory in step {step}; the last checkpoint is kept", self.job.world.rank, self.done + 1)
+                what = t(
+                    "process {rank} ran out of memory in step {step}; the last checkpoint is kept",
+                    self.job.world.rank,
+                    self.done + 1,
+                )
                 raise UserError(what, fix=after_out_of_memory(self.config)) from None
-            ending = UserError(t("out of memory after step {step}, which is saved", self.done), fix=after_out_of_memory(self.config))
-        if ending is not None:  # saved only here: inside `except` the error would still hold the memory of the unfinished step
+            ending = UserError(
+                t("out of memory after step {step}, which is saved", self.done), fix=after_out_of_memory(self.config)
+            )
+        if (
+            ending is not None
+        ):  # saved only here: inside `except` the error would still hold the memory of the unfinished step
             checkpoint.restore_rng(self.rng)
             self._save()
             raise ending
         if self.early_stop is not None:
-            self.job.console.print(t("Stopped early at step {step}: {reason}.", self.done, self.early_stop), soft_wrap=True)
+            self.job.console.print(
+                t("Stopped early at step {step}: {reason}.", self.done, self.early_stop), soft_wrap=True
+            )
         self._finish()
         self._tell("at_end", {})
         if self.job.callbacks.error:
@@ -176,10 +194,16 @@ class Loop:
         for done, step in () if self.early_stop else self._announced(self.source.steps(self.done)):
             before, self.done, self.rng = self.done, done, checkpoint.rng_state()
             failpoint("step")
-            step.metrics.update(self._tell("after_step", {**step.metrics, "loss": step.loss, "lr": step.lr, "grad_norm": step.grad_norm}))
+            step.metrics.update(
+                self._tell(
+                    "after_step", {**step.metrics, "loss": step.loss, "lr": step.lr, "grad_norm": step.grad_norm}
+                )
+            )
             self._log(step, time.monotonic() - start)
             stopped = bool(self.progress.stopped)
-            self.progress.evaluation_due = done == self.total or stopped or _passed(self.config.eval_every, before, done)
+            self.progress.evaluation_due = (
+                done == self.total or stopped or _passed(self.config.eval_every, before, done)
+            )
             if not step.taken:
                 self._skipped(step)
             self.newest |= {**step.metrics, "loss": step.loss}
@@ -205,7 +229,9 @@ class Loop:
     def _tell(self, name: str, metrics: Mapping[str, float | None]) -> dict[str, float]:
         """Tell the callbacks what happened; returns the metrics that they add."""
         job = self.job
-        added = job.tell(name, Moment(self.done, self.total, self.learner.model, job.output, job.world.first, dict(metrics)))
+        added = job.tell(
+            name, Moment(self.done, self.total, self.learner.model, job.output, job.world.first, dict(metrics))
+        )
         self.progress.stopped = self.progress.stopped or job.callbacks.stopped
         return added
 
@@ -253,7 +279,11 @@ class Loop:
         if metrics:
             metrics = {**metrics, **self._tell("after_evaluation", metrics)}
             known = {name: value for name, value in metrics.items() if value is not None}
-            self.job.log(self.done, "eval", {**known, "seconds": round(time.monotonic() - start, 4), "peak_memory": peak_memory()})
+            self.job.log(
+                self.done,
+                "eval",
+                {**known, "seconds": round(time.monotonic() - start, 4), "peak_memory": peak_memory()},
+            )
             self.held_out = metrics
             self.job.console.print(evaluation_line(self.done, metrics), soft_wrap=True)
             self._compare(metrics)
@@ -272,7 +302,11 @@ class Loop:
         mode, least = (stopping.mode, stopping.min_delta) if stopping else (self.config.best_mode, 0.0)
         value = metrics[name]
         if value is not None and math.isfinite(value):
-            gain = math.inf if progress.best_value is None else (value - progress.best_value) * (1 if mode == "max" else -1)
+            gain = (
+                math.inf
+                if progress.best_value is None
+                else (value - progress.best_value) * (1 if mode == "max" else -1)
+            )
             if gain > least:
                 progress.best_value, progress.best_step, progress.evaluations_without_gain = value, self.done, 0
                 return
@@ -290,7 +324,12 @@ class Loop:
                 self.job.output / CHECKPOINTS,
                 self.done,
                 self.learner.tensors(),
-                {"source": source, "progress": asdict(self.progress), "rng": self.rng, "callbacks": self.job.callbacks.state()},
+                {
+                    "source": source,
+                    "progress": asdict(self.progress),
+                    "rng": self.rng,
+                    "callbacks": self.job.callbacks.state(),
+                },
                 keep=self.config.keep_checkpoints,
                 protect=() if self.progress.best_step is None else (self.progress.best_step,),
                 world=self.job.world if self.learner.sharded else None,
@@ -325,7 +364,9 @@ class Loop:
             return self.done if best is None or self.config.early_stopping is None else best
         older = [step for step in checkpoint.saved_steps(folder) if step < alarm]
         if not older:
-            self.job.console.print("[yellow]No checkpoint is older than the alarm: the final model is the last one.[/yellow]")
+            self.job.console.print(
+                "[yellow]No checkpoint is older than the alarm: the final model is the last one.[/yellow]"
+            )
         return older[-1] if older else self.done
 
 

@@ -91,7 +91,9 @@ def adapter_fits(config: RunConfig, compute: torch.dtype, device: torch.device) 
         return False
     try:
         with torch.random.fork_rng(devices=[]):
-            whole = estimate(config, typical(config)(config.tokens_per_microbatch), compute, on_cpu=device.type == "cpu")
+            whole = estimate(
+                config, typical(config)(config.tokens_per_microbatch), compute, on_cpu=device.type == "cpu"
+            )
     except Exception:  # an architecture that cannot be planned
         return False
     return copy_fits(config, whole, memory(device)[1] - RESERVED)
@@ -119,12 +121,16 @@ def estimate(
     size = _MEASURED.get(key) or _MEASURED.setdefault(key, _measured(config, source, tokenized, compute, on_cpu))
     trained, frozen = size["trained"], size["frozen_bytes"]
     if config.lora is not None and config.lora.base == "nf4":
-        frozen += size["linear"] * (NF4 - compute.itemsize) + size["largest"] * compute.itemsize  # one layer is unpacked at a time
+        frozen += (
+            size["linear"] * (NF4 - compute.itemsize) + size["largest"] * compute.itemsize
+        )  # one layer is unpacked at a time
     state = 0.0 if config.offload == "optimizer" else EIGHT_BIT if config.optimizer == "adamw_8bit" else 2 * FP32
     parts = {"weights": trained * FP32 + frozen, "gradients": trained * FP32, "optimizer state": trained * state}
     if config.average is not None:
         parts["average of the weights"] = trained * FP32
-    compares = type(config).uses_reference(config.method) and (not isinstance(config, OnlineConfig) or config.has_reference)
+    compares = type(config).uses_reference(config.method) and (
+        not isinstance(config, OnlineConfig) or config.has_reference
+    )
     copy_of_policy = size["linear"] * compute.itemsize + (size["all"] - size["linear"]) * FP32
     if config.reference_sync is not None:
         parts["reference model"] = trained * FP32
@@ -152,7 +158,9 @@ def _only_read(source: ModelSource, compute: torch.dtype) -> float:
     layers = whole.get_text_config().num_hidden_layers
     sizes = []
     for count in FEW if layers > FEW[1] else (layers, layers):
-        model, linear = open_empty(with_layers(whole, count), reward=False, compute=compute, lora=None, recompute_activations=False)
+        model, linear = open_empty(
+            with_layers(whole, count), reward=False, compute=compute, lora=None, recompute_activations=False
+        )
         sizes.append(sum(linear) * compute.itemsize + (sum(p.numel() for p in model.parameters()) - sum(linear)) * FP32)
     return float(sizes[0] + (sizes[1] - sizes[0]) / (FEW[1] - FEW[0]) * (layers - FEW[0]))
 
@@ -214,7 +222,12 @@ def _one_microbatch(
     try:
         reward, recompute = loss is not None and loss.model == "reward", config.gradient_checkpointing
         model, linear = open_empty(
-            architecture, reward=reward, compute=compute, lora=config.lora, recompute_activations=recompute, frozen=config.frozen
+            architecture,
+            reward=reward,
+            compute=compute,
+            lora=config.lora,
+            recompute_activations=recompute,
+            frozen=config.frozen,
         )
         model.backbone.proven = True  # tensors without data prove nothing about images
         with mode:
@@ -255,7 +268,9 @@ def _place_on_cpu(model: nn.Module) -> None:
                 if tensor is not None:
                     if tensor not in placed:
                         empty = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-                        placed[tensor] = nn.Parameter(empty, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else empty
+                        placed[tensor] = (
+                            nn.Parameter(empty, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else empty
+                        )
                     tensors[name] = placed[tensor]
 
 

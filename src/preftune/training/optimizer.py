@@ -43,7 +43,9 @@ class HostMemory:
         taken = -(-size // ALIGNED) * ALIGNED
         place = next((i for i, left in enumerate(self.free) if len(left) >= taken), len(self.free))
         if place == len(self.free):
-            self.free.append(torch.empty(max(self.block, 1 << (taken - 1).bit_length()), dtype=torch.uint8, pin_memory=self.pinned))
+            self.free.append(
+                torch.empty(max(self.block, 1 << (taken - 1).bit_length()), dtype=torch.uint8, pin_memory=self.pinned)
+            )
         own, self.free[place] = self.free[place][:size], self.free[place][taken:]
         return own.view(dtype).view(shape).zero_()
 
@@ -63,7 +65,9 @@ class SmallAdamW(torch.optim.AdamW):
             self.maps = {key: self.functions.create_dynamic_map(signed=key == "exp_avg").to(device) for key in AVERAGES}
         if offload:
             parameters = [parameter for group in self.param_groups for parameter in group["params"]]
-            total = len(AVERAGES) * sum(parameter.numel() * (1 if packed else parameter.element_size()) for parameter in parameters)
+            total = len(AVERAGES) * sum(
+                parameter.numel() * (1 if packed else parameter.element_size()) for parameter in parameters
+            )
             self.host = HostMemory(total, pinned=any(parameter.is_cuda for parameter in parameters))
 
     def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
@@ -89,9 +93,21 @@ class SmallAdamW(torch.optim.AdamW):
                 state = self.state[parameter]
                 averages = [self._unpacked(state, key, parameter.device) for key in AVERAGES]
                 adamw(
-                    [parameter], [parameter.grad], [averages[0]], [averages[1]], [], [state["step"]], fused=True, amsgrad=False,
-                    maximize=False, beta1=beta1, beta2=beta2, lr=group["lr"], weight_decay=group["weight_decay"], eps=group["eps"],
-                )  # fmt: skip
+                    [parameter],
+                    [parameter.grad],
+                    [averages[0]],
+                    [averages[1]],
+                    [],
+                    [state["step"]],
+                    fused=True,
+                    amsgrad=False,
+                    maximize=False,
+                    beta1=beta1,
+                    beta2=beta2,
+                    lr=group["lr"],
+                    weight_decay=group["weight_decay"],
+                    eps=group["eps"],
+                )
                 for key, average in zip(AVERAGES, averages, strict=True):
                     self._keep(state, key, average)
         if self.offload:  # one wait for all copies to the CPU's memory, before anybody reads them
@@ -128,15 +144,23 @@ def make_optimizer(
     Its state is `packed` in 8 bits if asked, and in the CPU's memory with `offload`. Raises UserError for `offload` without a GPU.
     """
     if offload and all(parameter.device.type == "cpu" for parameter in parameters.values()):
-        raise UserError("there is no GPU, so the optimizer's state is in the CPU's memory anyway", where="offload", fix="Set it to none.")
+        raise UserError(
+            "there is no GPU, so the optimizer's state is in the CPU's memory anyway",
+            where="offload",
+            fix="Set it to none.",
+        )
     if (packed or offload) and any(isinstance(parameter, DTensor) for parameter in parameters.values()):
         what = "the state of a model that is divided over processes is kept in fp32 and on the GPUs"
-        raise UserError(what, where="offload" if offload else "optimizer", fix="Leave this setting out, or set shard to none.")
+        raise UserError(
+            what, where="offload" if offload else "optimizer", fix="Leave this setting out, or set shard to none."
+        )
     groups: dict[tuple[float, float], dict[str, Any]] = {}
     for name, parameter in parameters.items():
         decay, scale = weight_decay if parameter.ndim >= 2 else 0.0, lr_scale(name)
         matrix = float(parameter.ndim >= 2)
-        groups.setdefault((scale, -matrix), {"params": [], "weight_decay": decay, "lr_scale": scale})["params"].append(parameter)
+        groups.setdefault((scale, -matrix), {"params": [], "weight_decay": decay, "lr_scale": scale})["params"].append(
+            parameter
+        )
     ordered, options = [groups[key] for key in sorted(groups)], {"lr": 0.0, "betas": betas, "eps": eps, "fused": True}
     if packed or offload:
         small = SmallAdamW(ordered, packed=packed, offload=offload, **options)
@@ -149,7 +173,9 @@ def make_optimizer(
     return optimizer
 
 
-def optimizer_for(config: RunConfig, parameters: dict[str, Tensor], lr_scale: Callable[[str], float]) -> torch.optim.AdamW:
+def optimizer_for(
+    config: RunConfig, parameters: dict[str, Tensor], lr_scale: Callable[[str], float]
+) -> torch.optim.AdamW:
     """The optimizer that a run's settings ask for."""
     return make_optimizer(
         parameters,
@@ -164,11 +190,15 @@ def optimizer_for(config: RunConfig, parameters: dict[str, Tensor], lr_scale: Ca
 
 def state_tensors(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """The optimizer's state, named `parameter/key`."""
-    return {f"{name}/{key}": value for name, p in parameters.items() for key, value in sorted(optimizer.state[p].items())}
+    return {
+        f"{name}/{key}": value for name, p in parameters.items() for key, value in sorted(optimizer.state[p].items())
+    }
 
 
 @torch.no_grad()
-def restore_state(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> None:
+def restore_state(
+    optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor], saved: Mapping[str, Tensor]
+) -> None:
     """Load what `state_tensors` returned. A parameter without a saved state starts anew."""
     for name, tensor in state_tensors(optimizer, parameters).items():
         if name in saved:

@@ -63,7 +63,9 @@ def program_memory(device: torch.device, compute: torch.dtype, lora: LoraConfig 
     They are read after a step of a tiny model, since PyTorch and numba load a part of their libraries at their first use.
     """
     if device.type == "cpu":
-        model = LanguageModel(AutoModelForCausalLM.from_config(TINY, attn_implementation=NAME, dtype=torch.float32), compute=compute)
+        model = LanguageModel(
+            AutoModelForCausalLM.from_config(TINY, attn_implementation=NAME, dtype=torch.float32), compute=compute
+        )
         save_memory(model.hf)
         if lora is not None:  # peft loads bitsandbytes
             Adapter(model.hf, rank=1, alpha=1, dropout=0.0, targets="all-linear")
@@ -71,7 +73,11 @@ def program_memory(device: torch.device, compute: torch.dtype, lora: LoraConfig 
         model(collate(probe_trees(TINY.vocab_size))).sum().backward()
         optimizer.step()
     pages = Path("/proc/self/statm")
-    return float(pages.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") if device.type == "cpu" and pages.exists() else 0.0
+    return (
+        float(pages.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        if device.type == "cpu" and pages.exists()
+        else 0.0
+    )
 
 
 def this_machine(config: RunConfig, *, speed: bool = True, program: bool = True) -> Machine:
@@ -99,7 +105,13 @@ def _products_speed(device: torch.device, compute: torch.dtype) -> float:
 def described(gpus: int, gpu_memory: float, gpu_tflops: float | None) -> Machine:
     """GPUs of `gpu_memory` GB that multiply bf16 matrices at `gpu_tflops`; by default as an RTX 4090, or from 40 GB on as an A100."""
     tflops = gpu_tflops or (312 if gpu_memory >= 40 else 165)
-    name = plural("{n} GPU with {memory:g} GB, {speed:g} TFLOPS", "{n} GPUs with {memory:g} GB, {speed:g} TFLOPS", gpus, gpu_memory, tflops)
+    name = plural(
+        "{n} GPU with {memory:g} GB, {speed:g} TFLOPS",
+        "{n} GPUs with {memory:g} GB, {speed:g} TFLOPS",
+        gpus,
+        gpu_memory,
+        tflops,
+    )
     return Machine(name, "cuda", gpu_memory * GIB - RESERVED, REACHED["cuda"] * tflops * 1e12, torch.bfloat16, gpus)
 
 
@@ -115,7 +127,9 @@ def records_of(name: str, config: RunConfig) -> tuple[Records, list[TokenizedRec
 def expected(config: RunConfig, machine: Machine, records: Records) -> MemoryEstimate:
     """The estimate for one process of the machine; with `shard` it holds a part of every model and of what belongs to it."""
     on_cpu = machine.device == "cpu"
-    whole = estimate(config, records(config.tokens_per_microbatch), machine.compute, on_cpu=on_cpu, program=machine.program)
+    whole = estimate(
+        config, records(config.tokens_per_microbatch), machine.compute, on_cpu=on_cpu, program=machine.program
+    )
     own = {part: size for part, size in whole.parts.items() if part in ("KV cache", "activations", "program")}
     shared = {part: size / machine.processes for part, size in whole.parts.items() if part not in own}
     too_large = whole.total - sum(own.values()) > machine.memory / 2 and not copy_fits(config, whole, machine.memory)
@@ -126,7 +140,9 @@ def expected(config: RunConfig, machine: Machine, records: Records) -> MemoryEst
     return MemoryEstimate({**shared, "gathered layers": whole.gathered, **own}, whole.operations)
 
 
-def nearest(config: RunConfig, machine: Machine, records: Records, limit: float) -> tuple[dict[str, str], MemoryEstimate] | None:
+def nearest(
+    config: RunConfig, machine: Machine, records: Records, limit: float
+) -> tuple[dict[str, str], MemoryEstimate] | None:
     """The settings to change so that a run takes at most `limit` bytes, and its estimate; None if nothing is enough.
 
     Changes that leave the result as it is come first.
@@ -166,7 +182,12 @@ def _changes(config: RunConfig, machine: Machine) -> Iterator[dict[str, Any]]:
             with suppress(UserError):
                 require_divisible(load.locate(config.model), processes)
                 yield {**change, "sequence_parallel": processes}
-    if machine.processes == 1 and machine.device not in ("cpu", "mps") and config.offload == "none" and config.optimizer == "adamw":
+    if (
+        machine.processes == 1
+        and machine.device not in ("cpu", "mps")
+        and config.offload == "none"
+        and config.optimizer == "adamw"
+    ):
         yield {**change, "offload": "optimizer"}
     if machine.processes == 1 and config.optimizer == "adamw" and config.offload == "none":
         yield (change := {**change, "optimizer": "adamw_8bit"})
@@ -235,21 +256,32 @@ def forecast(name: str, config: RunConfig, machine: Machine | None = None) -> Fo
     change, smaller = ({}, present) if fits else nearest(config, machine, records, machine.memory) or (None, present)
     unseen = tokenized is None and reads_images(load.read_config(load.locate(config.model)))
     more = t("images in prompts") if unseen else ""
-    return Forecast(machine.name, present.parts, present.total, machine.memory, steps, seconds, change, smaller.total, more)
+    return Forecast(
+        machine.name, present.parts, present.total, machine.memory, steps, seconds, change, smaller.total, more
+    )
 
 
-def duration(config: RunConfig, machine: Machine, size: MemoryEstimate, tokenized: Sequence[TokenizedRecord]) -> tuple[int, float]:
+def duration(
+    config: RunConfig, machine: Machine, size: MemoryEstimate, tokenized: Sequence[TokenizedRecord]
+) -> tuple[int, float]:
     """How many steps a run on these records has, and the seconds of each."""
     steps = steps_per_epoch(len(tokenized), config.prompts_per_step) * config.epochs
     tokens = sum(record.tokens for record in tokenized) / len(tokenized) * config.prompts_per_step
     seconds = tokens * size.operations / machine.operations / machine.processes
-    return min(steps, config.max_steps or steps), seconds / (config.epochs if config.frozen else 1)  # frozen: each record is read once
+    return min(steps, config.max_steps or steps), seconds / (
+        config.epochs if config.frozen else 1
+    )  # frozen: each record is read once
 
 
 def plan(name: str, config: RunConfig, machine: Machine | None, console: Console) -> bool:
     """`preftune plan`: print memory by part and the time; True if the run fits."""
     run = forecast(name, config, machine)
-    console.print(t("{name} of {model} on {machine}", name, config.model, run.machine), soft_wrap=True, markup=False, highlight=False)
+    console.print(
+        t("{name} of {model} on {machine}", name, config.model, run.machine),
+        soft_wrap=True,
+        markup=False,
+        highlight=False,
+    )
     table = Table("peak memory", "GB")
     for part, size in run.parts.items():
         table.add_row(t(part), f"{size / GIB:.1f}")
@@ -260,7 +292,10 @@ def plan(name: str, config: RunConfig, machine: Machine | None, console: Console
     if run.steps is not None and run.seconds is not None:
         each = f"{max(0.01, run.seconds):.2g} s" if run.seconds < 99 else clock(run.seconds)
         whole = clock(max(1.0, run.steps * run.seconds))
-        console.print(t("About {each} a step, {whole} for {steps} steps, without evaluations.", each, whole, run.steps), highlight=False)
+        console.print(
+            t("About {each} a step, {whole} for {steps} steps, without evaluations.", each, whole, run.steps),
+            highlight=False,
+        )
     if run.fits:
         console.print("[green]It fits.[/green]")
     elif run.change is None:
@@ -277,7 +312,12 @@ def _tokenised(name: str, config: RunConfig) -> list[TokenizedRecord]:
     assert loss is not None
     tokenizer = training_tokenizer(load.locate(config.model), config)
     return tokenise(
-        read_splits(config, images=True).train, tokenizer, loss, config.method, config.max_length, on_error=config.data.on_error
+        read_splits(config, images=True).train,
+        tokenizer,
+        loss,
+        config.method,
+        config.max_length,
+        on_error=config.data.on_error,
     ).tokenized
 
 
@@ -288,7 +328,9 @@ def machine_of(words: Mapping[str, str]) -> Machine | None:
     try:
         numbers = {key: float(value) for key, value in words.items()}
     except ValueError:
-        raise UserError("gpus, gpu_memory (in GB) and gpu_tflops must be numbers", fix="For instance gpus=8 gpu_memory=80.") from None
+        raise UserError(
+            "gpus, gpu_memory (in GB) and gpu_tflops must be numbers", fix="For instance gpus=8 gpu_memory=80."
+        ) from None
     if "gpu_memory" not in numbers:
         raise UserError("the memory of the GPUs is missing", fix="Add it in GB, for instance gpu_memory=80.")
     return described(int(numbers.get("gpus", 1)), numbers["gpu_memory"], numbers.get("gpu_tflops"))

@@ -127,7 +127,13 @@ def without_effect(method: Method, config: RunConfig) -> list[str]:
     for section, prefix, names, why in _rules(method, config):
         if changed := [f"`{prefix}{name}`" for name in names if section.changed(name)]:
             lines.append(
-                plural("{names} has no effect {why}.", "{names} have no effect {why}.", ", ".join(changed), t(why), n=len(changed))
+                plural(
+                    "{names} has no effect {why}.",
+                    "{names} have no effect {why}.",
+                    ", ".join(changed),
+                    t(why),
+                    n=len(changed),
+                )
             )
     return lines
 
@@ -151,6 +157,13 @@ def _rules(method: Method, config: RunConfig) -> Iterator[tuple[Section, str, Se
     if judge is not None and judge.safety is None:
         yield judge, "judge.", ("safety_threshold",), "without `judge.safety`"
     one_step = rollout is not None and rollout.prompts in (None, config.prompts_per_step)
-    if method.policy_gradient is not None and one_step and config.method.passes == 1 and config.method.old_logprobs != "rollout":
-        why = "where a rollout makes only one step: the policy is still the one that sampled, so there is nothing to clip"
+    if (
+        method.policy_gradient is not None
+        and one_step
+        and config.method.passes == 1
+        and config.method.old_logprobs != "rollout"
+    ):
+        why = (
+            "where a rollout makes only one step: the policy is still the one that sampled, so there is nothing to clip"
+        )
         yield config.method, "method.", ("clip", "clip_high", "dual_clip"), why

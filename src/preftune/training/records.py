@@ -54,12 +54,22 @@ class RecordRun(PreparedRun):
         self.setup = setup = set_up(method, config, world)
         self.notices, self.model_hash = setup.notices, setup.model_hash
         self.example = as_read(setup.tokenizer, setup.train.tokenized[0])
-        self.hashes = {**setup.train.hashes, **(setup.held_out.hashes if setup.held_out else {}), **other_inputs(config)}
-        self.hashes |= files_hash(record.images for data in filter(None, (setup.train, setup.held_out)) for record in data.tokenized)
+        self.hashes = {
+            **setup.train.hashes,
+            **(setup.held_out.hashes if setup.held_out else {}),
+            **other_inputs(config),
+        }
+        self.hashes |= files_hash(
+            record.images for data in filter(None, (setup.train, setup.held_out)) for record in data.tokenized
+        )
         self.read_as = {**setup.train.read_as, **(setup.held_out.read_as if setup.held_out else {})}
         self.judgements, self.learns_from = judgements_of(setup.train.examples), setup.learns_from
-        if (config.best_metric or config.early_stopping) and setup.held_out and not config.callbacks:  # these may add metrics
-            few = sorted(setup.held_out.tokenized, key=lambda record: record.tokens)[: max(4, setup.loss.min_prompts_per_step)]
+        if (
+            (config.best_metric or config.early_stopping) and setup.held_out and not config.callbacks
+        ):  # these may add metrics
+            few = sorted(setup.held_out.tokenized, key=lambda record: record.tokens)[
+                : max(4, setup.loss.min_prompts_per_step)
+            ]
             require_metric(config, [*setup.learner.evaluate(few), "accuracy_low", "accuracy_high", "records"])
 
     def check(self) -> Iterator[Line]:
@@ -82,8 +92,12 @@ class RecordRun(PreparedRun):
         prompts = {example.id: formats.prompt_key(example) for example in held_out}
         save = partial(save_final, setup, job.console)
         responses = ShownResponses(job, setup.learner.model, setup.tokenizer, held_out, setup.train.examples)
-        compares = setup.loss.best_metric[0] == "accuracy" and not setup.config.frozen  # a head alone learns little in one epoch
-        steps = RecordSteps(job, setup.learner, setup.train.tokenized, held_out_records, prompts, save, compares=compares)
+        compares = (
+            setup.loss.best_metric[0] == "accuracy" and not setup.config.frozen
+        )  # a head alone learns little in one epoch
+        steps = RecordSteps(
+            job, setup.learner, setup.train.tokenized, held_out_records, prompts, save, compares=compares
+        )
         loop = Loop(job, setup.learner, steps, on_evaluation=responses.write)
         if not loop.restore():
             fast_check(setup)
@@ -171,7 +185,9 @@ class RecordSteps:
         from preftune.statistics import proportion_ci  # slow to import, and many runs need it only at their end
 
         prompts = min(round(metrics["compared"]), len(set(self.prompts.values())))
-        interval = proportion_ci(min(metrics["accuracy"], 1.0) * prompts, prompts)  # a sum of shares can exceed 1 by rounding
+        interval = proportion_ci(
+            min(metrics["accuracy"], 1.0) * prompts, prompts
+        )  # a sum of shares can exceed 1 by rounding
         return {"accuracy_low": interval.low, "accuracy_high": interval.high}
 
     def state(self) -> dict[str, Any]:
@@ -189,7 +205,11 @@ def save_final(setup: Setup, console: Console, output: Path) -> None:
     model, config = setup.learner.model, setup.config
     scale = getattr(config.method, "normalise", "none")
     if isinstance(model, RewardModel) and scale != "none":
-        tokenized, name = (setup.held_out.tokenized, "held-out records") if setup.held_out else (setup.train.tokenized, "training records")
+        tokenized, name = (
+            (setup.held_out.tokenized, "held-out records")
+            if setup.held_out
+            else (setup.train.tokenized, "training records")
+        )
         fit_normaliser(model, tokenized, scale, budget=config.tokens_per_microbatch, name=name)
         scoring = model.scoring
         line = "Scores of {data} had mean {mean:.4f} and deviation {std:.4f}: they now have 0 and 1."
@@ -224,7 +244,16 @@ def _summary(setup: Setup, total: int) -> str:
     return t(
         "{title} of {model}: {steps} steps of {prompts} prompts{processes}, at most {most} tokens through the model at once, on {records} "
         "records ({tokens:,} tokens, {learned:,} of them in responses); {weights:.1f}M weights train, {type} on {device}.",
-        t(setup.method.title), setup.source.name, total, config.prompts_per_step, processes, config.tokens_per_microbatch, len(tokenized),
-        sum(one.tokens for one in tokenized), sum(one.response_tokens for one in tokenized), weights / 1e6,
-        str(setup.compute).removeprefix("torch."), setup.world.device.type,
-    )  # fmt: skip
+        t(setup.method.title),
+        setup.source.name,
+        total,
+        config.prompts_per_step,
+        processes,
+        config.tokens_per_microbatch,
+        len(tokenized),
+        sum(one.tokens for one in tokenized),
+        sum(one.response_tokens for one in tokenized),
+        weights / 1e6,
+        str(setup.compute).removeprefix("torch."),
+        setup.world.device.type,
+    )

@@ -53,7 +53,9 @@ def make_reference(
     backbone = policy.backbone
     if config.reference is None and backbone.adapter is not None:
         return LiveReference(policy, backbone.adapter.off)
-    open_reference = lambda device: open_policy(config.reference or config.model, compute=backbone.compute, device=device, frozen=True)
+    open_reference = lambda device: open_policy(
+        config.reference or config.model, compute=backbone.compute, device=device, frozen=True
+    )
     reference = open_everywhere(open_reference, world, "full" if is_sharded(policy) else "none")
     if backbone.proven and type(reference.hf) is type(policy.hf):  # it reads images in the same way
         reference.backbone.use_packed(backbone.packed)

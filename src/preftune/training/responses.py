@@ -40,7 +40,13 @@ class ShownResponses:
         records: Sequence[Example],
         environment: Environment | None = None,
     ) -> None:
-        self.job, self.model, self.tokenizer, self.held_out, self.environment = job, model, tokenizer, bool(held_out), environment
+        self.job, self.model, self.tokenizer, self.held_out, self.environment = (
+            job,
+            model,
+            tokenizer,
+            bool(held_out),
+            environment,
+        )
         room = job.config.max_length
         if isinstance(model, LanguageModel):  # training may read more than the model was made to write
             room = min(room, Engine(model, tokenizer.turn_ends).window or room)
@@ -48,7 +54,11 @@ class ShownResponses:
         for example in held_out or records:
             if len(prompts) == job.config.show_responses or isinstance(model, RewardModel):
                 break
-            if example.prompt and tokenizer.takes(example) and len(tokenizer.encode_prompt(example.prompt, example.tools)) < room:
+            if (
+                example.prompt
+                and tokenizer.takes(example)
+                and len(tokenizer.encode_prompt(example.prompt, example.tools)) < room
+            ):
                 prompts.setdefault(str(example.prompt), example)
         self.examples = list(prompts.values())
 
@@ -67,19 +77,30 @@ class ShownResponses:
         stop = lambda: self.job.stop.requested is not None
         sampler: Sampler = Engine(model, self.tokenizer.turn_ends)
         if self.environment is not None:
-            sampler = Conversations(sampler, self.tokenizer, self.environment, self.examples, self.job.config.max_length)
-        samples = {one.prompt: one for one in sampler.generate(prompts, 1, Sampling(NEW_TOKENS, temperature=0.0), should_stop=stop)}
+            sampler = Conversations(
+                sampler, self.tokenizer, self.environment, self.examples, self.job.config.max_length
+            )
+        samples = {
+            one.prompt: one
+            for one in sampler.generate(prompts, 1, Sampling(NEW_TOKENS, temperature=0.0), should_stop=stop)
+        }
         if len(samples) < len(prompts):
             return
         texts = [self._text(example, samples[i]) for i, example in enumerate(self.examples)]
         write_responses(self.job.output, self.examples, {str(when): texts}, held_out=self.held_out)
 
     def _text(self, example: Example, sample: Sample) -> str:
-        text = transcript(sample.dialogue.messages) if sample.dialogue else self.tokenizer.sampled_text(example.prompt, sample.ids)
+        text = (
+            transcript(sample.dialogue.messages)
+            if sample.dialogue
+            else self.tokenizer.sampled_text(example.prompt, sample.ids)
+        )
         return text + ("" if sample.finish == "stop" else " …")
 
 
-def write_responses(output: Path, examples: Sequence[Example], texts: Mapping[str, Sequence[str]], *, held_out: bool) -> None:
+def write_responses(
+    output: Path, examples: Sequence[Example], texts: Mapping[str, Sequence[str]], *, held_out: bool
+) -> None:
     """Write `responses.json`: for "before", "after" and numbers of steps a text for each example. The rest stays as it is in the file."""
     file = output / RESPONSES_FILE
     earlier = json.loads(file.read_text())["responses"] if file.exists() and "before" not in texts else []
@@ -94,4 +115,6 @@ def write_responses(output: Path, examples: Sequence[Example], texts: Mapping[st
             else:
                 response[when] = each[number]
         responses.append(response)
-    replace_file(file, json.dumps({"held_out": held_out, "responses": responses}, ensure_ascii=False, indent=1).encode())
+    replace_file(
+        file, json.dumps({"held_out": held_out, "responses": responses}, ensure_ascii=False, indent=1).encode()
+    )

@@ -37,8 +37,15 @@ def require_same_records(method: Method, config: RunConfig, tokenizer: ChatToken
         return
     what = "this run did not begin with these records: its first {steps} steps had {tokens:,} tokens, and now they have {now:,}"
     known = [columns for line in read.account.questions for columns in getattr(line, "options", ())]
-    back = next((columns for columns in known if _tokens(_read(method, config, tokenizer, columns), config, done) == tokens), None)
-    way = t("An earlier release read the table in another way. To go on so, add {option}", as_option(back)) if back is not None else ""
+    back = next(
+        (columns for columns in known if _tokens(_read(method, config, tokenizer, columns), config, done) == tokens),
+        None,
+    )
+    way = (
+        t("An earlier release read the table in another way. To go on so, add {option}", as_option(back))
+        if back is not None
+        else ""
+    )
     fix = t("{way}, or begin anew with restart=true", way or t("Undo what changed in the data"))
     raise UserError(t(what, done, tokens, now), where=config.output, fix=fix)
 

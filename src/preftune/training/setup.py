@@ -90,7 +90,9 @@ def require_whole_images(config: RunConfig, images: Sequence[PromptImages | None
 def training_tokenizer(source: load.ModelSource, config: RunConfig) -> ChatTokenizer:
     """The tokenizer of the model that a run trains, as its config wants texts to be read."""
     data, run = config.data, None if config.restart else read_manifest(Path(config.output))
-    tokenizer = load.load_tokenizer(source, chat_template=config.chat_template, plain_prompts=data.template, system=data.system)
+    tokenizer = load.load_tokenizer(
+        source, chat_template=config.chat_template, plain_prompts=data.template, system=data.system
+    )
     if run and run.rules == 1 and not tokenizer.has_template:
         tokenizer.keep_plain_prompts()
     return tokenizer
@@ -127,7 +129,9 @@ def about_lr(config: RunConfig) -> list[str]:
     return [t(line, config.lr)]
 
 
-def usable_prompts(splits: Splits, tokenizer: ChatTokenizer, config: SamplingRunConfig) -> tuple[list[Example], list[Example], list[str]]:
+def usable_prompts(
+    splits: Splits, tokenizer: ChatTokenizer, config: SamplingRunConfig
+) -> tuple[list[Example], list[Example], list[str]]:
     """The prompts to train on and the held-out ones that can be written and judged, and lines for the user about all of them."""
     notices = [*splits.notices, *describe_leaks(splits, config.model)]
     notices += [*tokenizer.learn_template(splits.train.examples), *about_lr(config)]
@@ -142,7 +146,9 @@ def usable_prompts(splits: Splits, tokenizer: ChatTokenizer, config: SamplingRun
     return prompts, held_out, [*notices, *refused, *unanswered]
 
 
-def with_answers(prompts: list[Example], config: SamplingRunConfig, on_error: OnError) -> tuple[list[Example], list[str]]:
+def with_answers(
+    prompts: list[Example], config: SamplingRunConfig, on_error: OnError
+) -> tuple[list[Example], list[str]]:
     """The prompts that have a right answer, where a judge compares with it, and a line about the others.
 
     Raises UserError if there are more of these than `on_error` allows.
@@ -152,10 +158,14 @@ def with_answers(prompts: list[Example], config: SamplingRunConfig, on_error: On
     if len(kept) in (0, len(prompts)) or all(judge.use != final_answer.__name__ for judge in judges):
         return prompts, []  # where none has an answer, the judge says so at its trial
     without = [example.where for example in prompts if example.reference_answer is None]
-    what = t("{n:,} of {all:,} prompts have no answer with which `final_answer` could compare", len(without), len(prompts))
+    what = t(
+        "{n:,} of {all:,} prompts have no answer with which `final_answer` could compare", len(without), len(prompts)
+    )
     if not may_drop(len(without), len(prompts), on_error):
         raise UserError(what, where=without[0], fix=t("Add it as `reference_answer`, or {skip}.", SKIP))
-    return kept, [t("{what}, and are left out: {places}.", what, ", ".join(without[:3]) + (" ..." if len(without) > 3 else ""))]
+    return kept, [
+        t("{what}, and are left out: {places}.", what, ", ".join(without[:3]) + (" ..." if len(without) > 3 else ""))
+    ]
 
 
 def other_inputs(config: RunConfig) -> dict[str, str]:
@@ -177,7 +187,9 @@ def set_up(method: Method, config: RunConfig, world: Processes) -> Setup:
     sized = partial(tokenise, tokenizer=tokenizer, loss=loss, options=config.method, max_length=config.max_length)
     train = sized(train_read, on_error=config.data.on_error)
     require_same_records(method, config, tokenizer, train)
-    held_out = sized(held_read, on_error=(config.eval_data or config.data).on_error, held_out=True) if held_read else None
+    held_out = (
+        sized(held_read, on_error=(config.eval_data or config.data).on_error, held_out=True) if held_read else None
+    )
     records = (*train.tokenized, *(held_out.tokenized if held_out else ()))
     require_whole_images(config, [record.images for record in records])
     seed_everything(config.seed)
@@ -195,16 +207,23 @@ def set_up(method: Method, config: RunConfig, world: Processes) -> Setup:
     for record in records:
         model.backbone.require_positions(len(record.prompt) + max(map(len, record.responses)), record.where)
     learner = Learner(
-        loss, config.method, model, world, config.tokens_per_microbatch,
-        clip_norm=config.clip_norm, sync_each_microbatch=config.sync_each_microbatch,
-    )  # fmt: skip
+        loss,
+        config.method,
+        model,
+        world,
+        config.tokens_per_microbatch,
+        clip_norm=config.clip_norm,
+        sync_each_microbatch=config.sync_each_microbatch,
+    )
     if config.average is not None:
         learner.average = RunningAverage(learner.parameters, config.average)
     if uses_reference:
         assert isinstance(model, LanguageModel)
         learner.reference = make_reference(config, model, learner.parameters, world)
     inputs = (train_read.examples, train, held_out)
-    return Setup(method, loss, config, world, source, tokenizer, *inputs, learner, compute, load.fingerprint(source), notices)
+    return Setup(
+        method, loss, config, world, source, tokenizer, *inputs, learner, compute, load.fingerprint(source), notices
+    )
 
 
 def open_model(
@@ -213,7 +232,9 @@ def open_model(
     """The model to train."""
     checkpointing = config.gradient_checkpointing
     if loss.model == "policy":
-        return open_policy(source, compute=compute, device=device, lora=config.lora, recompute_activations=checkpointing)
+        return open_policy(
+            source, compute=compute, device=device, lora=config.lora, recompute_activations=checkpointing
+        )
     return open_reward_model(
         source,
         compute=compute,

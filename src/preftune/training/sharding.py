@@ -33,7 +33,9 @@ FORWARDS = ("states", "with_logprobs", "token_scores", "outputs", "values")
 """Methods that compute with a model's weights, beside `forward`."""
 
 
-def open_everywhere(open_model: Callable[[torch.device], M], world: Processes, shard: str, fits: Callable[[], bool] = lambda: False) -> M:
+def open_everywhere(
+    open_model: Callable[[torch.device], M], world: Processes, shard: str, fits: Callable[[], bool] = lambda: False
+) -> M:
     """The model that `open_model(device)` returns, on this process's device; with several processes each holds a part of it, or all.
 
     Only the first process opens it, on the CPU: the others get its structure and then its weights, layer by layer. `shard` is full, none,
@@ -75,13 +77,17 @@ def open_everywhere(open_model: Callable[[torch.device], M], world: Processes, s
         _fill(model, receive)
         return model.to(world.device)
     mesh = init_device_mesh(world.device.type, (world.size,))
-    seeing = {part for one in model.modules() if isinstance(one, Backbone) for part in parts_beside_text(one.hf).values()}
+    seeing = {
+        part for one in model.modules() if isinstance(one, Backbone) for part in parts_beside_text(one.hf).values()
+    }
     parts: list[nn.Module] = [*dict.fromkeys(_layers(model, seeing)), model]
     frozen = not any(p.requires_grad for p in model.parameters())
     compute = cast(Any, model).backbone.compute
     for part in parts:
         _fill(part, receive)
-        layer = part is not model  # embeddings and head stay for the backward pass, in fp32; layers travel in the type of their products
+        layer = (
+            part is not model
+        )  # embeddings and head stay for the backward pass, in fp32; layers travel in the type of their products
         travelling = MixedPrecisionPolicy(compute if layer else None, torch.float32, cast_forward_inputs=False)
         fully_shard(part, mesh=mesh, reshard_after_forward=frozen or layer, mp_policy=travelling)
     for part in model.modules():
@@ -90,9 +96,14 @@ def open_everywhere(open_model: Callable[[torch.device], M], world: Processes, s
             part.set_force_sum_reduction_for_comms(True)
             if seeing:  # not every process has images in each pass
                 if not hasattr(part, "set_reduce_scatter_unused_params"):
-                    raise UserError("a divided model that reads images needs PyTorch 2.13 or newer", fix="Run `pip install -U torch`.")
+                    raise UserError(
+                        "a divided model that reads images needs PyTorch 2.13 or newer",
+                        fix="Run `pip install -U torch`.",
+                    )
                 part.set_reduce_scatter_unused_params(True, recurse=False)
-    warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view tensor")  # no loss changes its inputs in place
+    warnings.filterwarnings(
+        "ignore", "FSDP2-wrapped module .* returned a view tensor"
+    )  # no loss changes its inputs in place
     for name in FORWARDS:
         if hasattr(model, name):
             register_fsdp_forward_method(model, name)

@@ -36,10 +36,24 @@ class Model:
     licence: str = "Apache 2.0"
 
 
-SIZES = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads", "vocab_size")
+SIZES = (
+    "hidden_size",
+    "intermediate_size",
+    "num_hidden_layers",
+    "num_attention_heads",
+    "num_key_value_heads",
+    "vocab_size",
+)
 MODELS = (
     Model(SMALL, "SmolLM2 135M", 134_515_008, 269_060_552, (576, 1536, 30, 9, 3, 49152), english=True),
-    Model("HuggingFaceTB/SmolLM2-360M-Instruct", "SmolLM2 360M", 361_821_120, 723_674_912, (960, 2560, 32, 15, 5, 49152), english=True),
+    Model(
+        "HuggingFaceTB/SmolLM2-360M-Instruct",
+        "SmolLM2 360M",
+        361_821_120,
+        723_674_912,
+        (960, 2560, 32, 15, 5, 49152),
+        english=True,
+    ),
     Model("Qwen/Qwen3-0.6B", "Qwen 3 0.6B", 596_049_920, 1_503_300_328, (1024, 3072, 28, 16, 8, 151936)),
     Model("Qwen/Qwen3-1.7B", "Qwen 3 1.7B", 1_720_574_976, 4_063_515_592, (2048, 6144, 28, 16, 8, 151936)),
     Model("Qwen/Qwen3-4B-Instruct-2507", "Qwen 3 4B", 4_022_468_096, 8_044_936_192, (2560, 9728, 36, 32, 8, 151936)),

@@ -39,7 +39,9 @@ def require_usable(method: Method, config: RunConfig) -> None:
     files = [Path(path).expanduser() for path in config.data.path]
     if not all(file.is_file() and file.stat().st_size <= _LARGEST for file in files):
         return
-    data = config.data.model_copy(update={"limit": min(config.data.limit or _FIRST_ROWS, _FIRST_ROWS), "on_error": "skip", "weights": None})
+    data = config.data.model_copy(
+        update={"limit": min(config.data.limit or _FIRST_ROWS, _FIRST_ROWS), "on_error": "skip", "weights": None}
+    )
     try:
         read_records(method, config.model_copy(update={"data": data, "eval_data": None, "eval_fraction": 0.0}))
     except UserError:
@@ -76,8 +78,12 @@ def require(method: Method, options: Any, examples: Sequence[Example], name: str
     reason = method.loss.select_responses(first, options)
     others = [other.name for other in methods.METHODS.values() if _takes(other, first)]
     named = ", ".join(others[:5]) + (t(" and {n:,} more", len(others) - 5) if len(others) > 5 else "")
-    what = t("no record has what {title:a} needs, {needs}: {reason}", t(method.title), t(method.needs), meaning(str(reason)))
-    instead = t(", or choose a method that takes these: {names}.", named) if others else t(", or see `preftune methods`.")
+    what = t(
+        "no record has what {title:a} needs, {needs}: {reason}", t(method.title), t(method.needs), meaning(str(reason))
+    )
+    instead = (
+        t(", or choose a method that takes these: {names}.", named) if others else t(", or see `preftune methods`.")
+    )
     fix = (t("{unused} Or else: ", unused) if unused else "") + advice(str(reason)) + instead
     raise UserError(what, where=first.where or name, fix=fix)
 
@@ -92,11 +98,16 @@ def _takes(method: Method, record: TokenizedRecord) -> bool:
 
 def _untokenised(example: Example) -> TokenizedRecord:
     """The record with as many tokens as it has labelled steps, or one, in each response."""
-    steps = [np.array([np.nan if step.label is None else step.label for step in r.steps] or [np.nan]) for r in example.responses]
+    steps = [
+        np.array([np.nan if step.label is None else step.label for step in r.steps] or [np.nan])
+        for r in example.responses
+    ]
     tokens = tuple(np.zeros(len(labels), dtype=np.int64) for labels in steps)
     labels = tuple(steps) if any(r.steps for r in example.responses) else None
     prompt = np.zeros(1, dtype=np.int64)
-    return TokenizedRecord(example.id, example.where, prompt, tokens, (True,) * len(tokens), step_labels=labels, **judgements(example))
+    return TokenizedRecord(
+        example.id, example.where, prompt, tokens, (True,) * len(tokens), step_labels=labels, **judgements(example)
+    )
 
 
 def side_by_side(loss: RecordLoss, options: Any, read: Dataset) -> Dataset | None:

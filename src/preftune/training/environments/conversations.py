@@ -58,7 +58,9 @@ class Conversation:
             begun = replace(example, prompt=(*turns[:-1], last))
             start = tokenizer.encode_prompt(begun.prompt, begun.tools)
             if len(start) > longest:
-                self.session.lost = t("with what `reset` of the environment returned, the prompt has {n} tokens", len(start))
+                self.session.lost = t(
+                    "with what `reset` of the environment returned, the prompt has {n} tokens", len(start)
+                )
             else:
                 self.session.example, self.start, self.images, self.opening = begun, list(start), images_of(start), text
 
@@ -69,7 +71,9 @@ class Conversation:
         self.samples.append(sample)
         reply = self.session.answer(tokenizer.decode(sample.ids)[: sample.text_end].strip())
         self.rewards.append(reply.reward)
-        imagines = self.images is not None and bool((self.images.reader.token_ids == sample.ids[-1]).any())  # an image that nobody can read
+        imagines = self.images is not None and bool(
+            (self.images.reader.token_ids == sample.ids[-1]).any()
+        )  # an image that nobody can read
         if sample.finish == "length" or reply.over or imagines:
             self.finish = sample.finish if not self.session.lost else "length"
             return
@@ -116,7 +120,13 @@ class Conversations:
         return self.engine.window
 
     def generate(
-        self, prompts: Prompts, n: Numbers, sampling: Sampling, seed: int = 0, *, should_stop: Callable[[], bool] = lambda: False
+        self,
+        prompts: Prompts,
+        n: Numbers,
+        sampling: Sampling,
+        seed: int = 0,
+        *,
+        should_stop: Callable[[], bool] = lambda: False,
     ) -> Iterator[Sample]:
         """See `Sampler`."""
         waiting = deque((i, number) for i, numbers in enumerate(numbers_of(prompts, n)) for number in numbers)
@@ -159,7 +169,9 @@ class Conversations:
             groups.setdefault((one.prompt, *one.context), {})[self._draw(one.prompt, one.number)] = one
         same = list(groups.values())
         contexts = [next(iter(each.values())).context for each in same]
-        for sample in self.engine.generate(contexts, [list(each) for each in same], sampling, seed, should_stop=should_stop):
+        for sample in self.engine.generate(
+            contexts, [list(each) for each in same], sampling, seed, should_stop=should_stop
+        ):
             yield same[sample.prompt][sample.number], sample
 
 
@@ -167,6 +179,9 @@ def transcript(messages: Sequence[Mapping[str, Any]]) -> str:
     """A conversation to read."""
     lines = []
     for turn in messages:
-        calls = [f"{one['function']['name']}({json.dumps(one['function']['arguments'])})" for one in turn.get("tool_calls", ())]
+        calls = [
+            f"{one['function']['name']}({json.dumps(one['function']['arguments'])})"
+            for one in turn.get("tool_calls", ())
+        ]
         lines.append(f"[{turn['role']}] {' '.join(filter(None, [turn['content'], *calls]))}")
     return "\n".join(lines)

@@ -86,7 +86,9 @@ class Environment:
 
     def __post_init__(self) -> None:
         instance = self.instance()
-        self.rewards = hasattr(instance, "get_reward") or steps(instance) or any(one.rewards for one in self.several.values())
+        self.rewards = (
+            hasattr(instance, "get_reward") or steps(instance) or any(one.rewards for one in self.several.values())
+        )
         self.schemas = tuple(_schema(function) for function in self.tools_of(instance).values())
         self.release(instance)
 
@@ -151,7 +153,10 @@ class Environment:
         if instance is None or steps(instance):
             return dict(self.functions)
         names = [name for name, _ in inspect.getmembers(type(instance), inspect.isfunction)]
-        return {**self.functions, **{name: getattr(instance, name) for name in names if name not in _NO_TOOLS and name[0] != "_"}}
+        return {
+            **self.functions,
+            **{name: getattr(instance, name) for name in names if name not in _NO_TOOLS and name[0] != "_"},
+        }
 
 
 def steps(instance: Any) -> bool:
@@ -162,7 +167,9 @@ def steps(instance: Any) -> bool:
 def _tool(name: str) -> Callable[..., Any]:
     if name not in TOOLS and ":" not in name:
         raise UserError(
-            t("there is no tool {name!r}", name), where="tools", fix=t("Use {tools}, or your own as file.py:function.", " or ".join(TOOLS))
+            t("there is no tool {name!r}", name),
+            where="tools",
+            fix=t("Use {tools}, or your own as file.py:function.", " or ".join(TOOLS)),
         )
     tool: Callable[..., Any] = TOOLS[name] if name in TOOLS else load(name, "tool")
     return tool
@@ -181,7 +188,9 @@ def _schema(function: Callable[..., Any]) -> dict[str, Any]:
 
 def _failed(what: Any, how: str, error: BaseException) -> UserError:
     name = getattr(what, "__name__", type(what).__name__)
-    return UserError(t("the environment {name} {how}: {kind}: {error}", name, how, type(error).__name__, error), where="environment")
+    return UserError(
+        t("the environment {name} {how}: {kind}: {error}", name, how, type(error).__name__, error), where="environment"
+    )
 
 
 @dataclass(frozen=True)
@@ -220,9 +229,14 @@ class Session:
         """Begin the conversation; returns what is added to the prompt."""
         if not hasattr(self.instance, "reset"):
             return None
-        columns, parameters = {"seed": self.seed, **row_of(self.example)}, inspect.signature(self.instance.reset).parameters
+        columns, parameters = (
+            {"seed": self.seed, **row_of(self.example)},
+            inspect.signature(self.instance.reset).parameters,
+        )
         takes_all = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
-        text = self._ask(self.instance.reset, **{name: value for name, value in columns.items() if takes_all or name in parameters})
+        text = self._ask(
+            self.instance.reset, **{name: value for name, value in columns.items() if takes_all or name in parameters}
+        )
         return None if text is None else str(text)
 
     def answer(self, text: str) -> EnvironmentReply:
@@ -259,7 +273,9 @@ class Session:
             return limited(lambda: method(*arguments, **named), self.environment.limits.call)
         except TimeoutError:
             seconds = self.environment.limits.call
-            self.lost = t("`{method}` of the environment gave no answer within {seconds:g} seconds", method.__name__, seconds)
+            self.lost = t(
+                "`{method}` of the environment gave no answer within {seconds:g} seconds", method.__name__, seconds
+            )
             return None
         except Exception as error:  # a user's class may raise anything
             raise _failed(self.instance, t("fails in `{method}`", method.__name__), error) from error
@@ -274,21 +290,34 @@ class Session:
         except (TypeError, ValueError, KeyError):
             fix = "It must return the next messages (a text, or a list of messages), a reward or None, and whether it is over."
             raise UserError(
-                t("`step` of the environment returned {returned!r:.80}", returned), where=type(self.instance).__name__, fix=fix
+                t("`step` of the environment returned {returned!r:.80}", returned),
+                where=type(self.instance).__name__,
+                fix=fix,
             ) from None
         if not (reply.over or reply.messages):
             fix = "Return a text or messages, or that it is over."
-            raise UserError("`step` of the environment returned no message to go on with", where=type(self.instance).__name__, fix=fix)
+            raise UserError(
+                "`step` of the environment returned no message to go on with",
+                where=type(self.instance).__name__,
+                fix=fix,
+            )
         return reply
 
     def _call_all(self, content: str, calls: Sequence[Call]) -> EnvironmentReply:
         """Call the tools in order; their results are messages."""
-        by_id = {f"call{self.calls + n:05}": call for n, call in enumerate(calls)}  # nine characters, which Mistral's template wants
-        asked = [{"id": id, "type": "function", "function": {"name": c.name, "arguments": c.arguments}} for id, c in by_id.items()]
+        by_id = {
+            f"call{self.calls + n:05}": call for n, call in enumerate(calls)
+        }  # nine characters, which Mistral's template wants
+        asked = [
+            {"id": id, "type": "function", "function": {"name": c.name, "arguments": c.arguments}}
+            for id, c in by_id.items()
+        ]
         self.messages.append({"role": "assistant", "content": content, "tool_calls": asked})
         results = {id: self._call(call) for id, call in by_id.items()}
         self.lists |= {id: result for id, result in results.items() if isinstance(result, list)}
-        turns = [Message("tool", str(results[id]), {"name": call.name, "tool_call_id": id}) for id, call in by_id.items()]
+        turns = [
+            Message("tool", str(results[id]), {"name": call.name, "tool_call_id": id}) for id, call in by_id.items()
+        ]
         self.messages += map(_plain, turns)
         return EnvironmentReply(tuple(turns))
 

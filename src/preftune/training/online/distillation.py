@@ -82,7 +82,9 @@ class DistillationRun(OnlineRun):
         self.teachers = {name: self._find(model) for name, model in names.items()}
         for one in self.teachers.values() if self.sight.has_system_turn else ():
             one.tokenizer.join_system()
-        self.prompts, self.held_out = (list(map(self.sight.left_to_student, each)) for each in (self.prompts, self.held_out))
+        self.prompts, self.held_out = (
+            list(map(self.sight.left_to_student, each)) for each in (self.prompts, self.held_out)
+        )
         if config.reads_responses:
             self.prompts = [replace(example, id=f"{example.id}-{n}") for n, example in enumerate(self.prompts)]
         usable, reasons = list[Example](), dict[str, list[str]]()
@@ -95,7 +97,11 @@ class DistillationRun(OnlineRun):
         places = lambda where: ", ".join(where[:3]) + " ..." * (len(where) > 3)
         lines = [t(line, len(where), len(self.prompts), t(why), places(where)) for why, where in reasons.items()]
         if not usable:
-            raise UserError(lines[0], where="teacher.sees", fix="Name columns that the data has: preftune data show FILE prints them.")
+            raise UserError(
+                lines[0],
+                where="teacher.sees",
+                fix="Name columns that the data has: preftune data show FILE prints them.",
+            )
         self.prompts = usable
         self._require_same_images()
         return lines
@@ -114,7 +120,10 @@ class DistillationRun(OnlineRun):
             reader = teacher.tokenizer.images
             theirs = replace(first, reader=reader).tensors() if reader else {}
             if ours.keys() != theirs.keys() or not all(torch.equal(ours[name], theirs[name]) for name in ours):
-                what, where = "the teacher reads images otherwise than the student", teacher.source.name if teacher.source else "teacher"
+                what, where = (
+                    "the teacher reads images otherwise than the student",
+                    teacher.source.name if teacher.source else "teacher",
+                )
                 raise UserError(what, where=where, fix="Take a teacher of the same family.")
 
     def _find(self, model: str | None) -> Teacher:
@@ -157,9 +166,18 @@ class DistillationRun(OnlineRun):
     def steps(self, job: Job) -> DistillationSteps:
         """Where the training loop takes its steps from."""
         return DistillationSteps(
-            job, self.config, self.policy_gradient, self.learner, self.tokenizer, self.judges, self.prompts, self.held_out,
-            self.environment, GivenResponses if self.config.reads_responses else RolloutSampler, run=self,
-        )  # fmt: skip
+            job,
+            self.config,
+            self.policy_gradient,
+            self.learner,
+            self.tokenizer,
+            self.judges,
+            self.prompts,
+            self.held_out,
+            self.environment,
+            GivenResponses if self.config.reads_responses else RolloutSampler,
+            run=self,
+        )
 
 
 def require_teacher(config: DistillationConfig) -> None:
@@ -223,9 +241,16 @@ class DistillationSteps(OnlineSteps):
                 for some in (records, [replace(record, teacher_prompt=None) for record in records])
             )
             gain = paired_difference_ci(with_hint, without, list(map(prompt_key, examples)))
-            metrics = {"hint_gain": gain.value, "hint_gain_low": gain.low, "hint_gain_high": gain.high, "hint_gain_pairs": float(gain.n)}
+            metrics = {
+                "hint_gain": gain.value,
+                "hint_gain_low": gain.low,
+                "hint_gain_high": gain.high,
+                "hint_gain_pairs": float(gain.n),
+            }
         better, line = about_hint(metrics)
-        self.job.console.print(line, style="" if better or not metrics else "bold yellow", soft_wrap=True, markup=False, highlight=False)
+        self.job.console.print(
+            line, style="" if better or not metrics else "bold yellow", soft_wrap=True, markup=False, highlight=False
+        )
         return metrics
 
     def evaluate(self, done: int) -> dict[str, float | None]:
@@ -266,14 +291,18 @@ class DistillationSteps(OnlineSteps):
             return None
         return record if np.array_equal(ids, record.prompt) else replace(record, teacher_prompt=ids)
 
-    def _asked(self, records: Sequence[TokenizedRecord], k: int, temperature: float | None = None) -> list[TokenizedRecord]:
+    def _asked(
+        self, records: Sequence[TokenizedRecord], k: int, temperature: float | None = None
+    ) -> list[TokenizedRecord]:
         """The records with what their teachers say of each token; they are compared at the sampling temperature."""
         temperature = temperature or self.learner.temperature
         name_of = lambda at: self.run.teacher_of(self.examples[records[at].id])
         told: dict[int, TokenizedRecord] = {}
         for name, places in groupby(sorted(range(len(records)), key=name_of), key=name_of):
             mine = list(places)
-            told.update(zip(mine, self.run.teachers[name].top([records[at] for at in mine], k, temperature), strict=True))
+            told.update(
+                zip(mine, self.run.teachers[name].top([records[at] for at in mine], k, temperature), strict=True)
+            )
         return [told[at] for at in range(len(records))]
 
     def _with_logprobs(self, records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
@@ -287,14 +316,20 @@ class DistillationSteps(OnlineSteps):
         if settings.hint_limit is not None:
             plain = self._asked([replace(record, teacher_prompt=None) for record in records], 0)
             taught = [
-                tuple(one * (np.abs(a - b) <= settings.hint_limit) for one, a, b in zip(each, _told(record), _told(other), strict=True))
+                tuple(
+                    one * (np.abs(a - b) <= settings.hint_limit)
+                    for one, a, b in zip(each, _told(record), _told(other), strict=True)
+                )
                 for each, record, other in zip(taught, records, plain, strict=True)
             ]
         if settings.compare != "vocabulary":  # the steps ask no more
             records = [replace(record, teacher_prompt=None) for record in records]
         if all(one.all() for each in taught for one in each):
             return records
-        return [replace(record, token_values={**record.token_values, "taught": one}) for record, one in zip(records, taught, strict=True)]
+        return [
+            replace(record, token_values={**record.token_values, "taught": one})
+            for record, one in zip(records, taught, strict=True)
+        ]
 
     def _heard(self, record: TokenizedRecord, sees: bool) -> tuple[np.ndarray, ...]:
         """1 on the tokens of the responses on which the teacher is heard: not if it sees nothing, nor on the answer that it was shown."""
@@ -319,7 +354,9 @@ def _told(record: TokenizedRecord) -> tuple[np.ndarray, ...]:
 class GivenResponses(RolloutSampler):
     """Takes the best response of each record in the place of a sampled one."""
 
-    def _sample(self, request: RolloutRequest, policy: LanguageModel | None, *, background: bool = False) -> list[list[Sample]]:
+    def _sample(
+        self, request: RolloutRequest, policy: LanguageModel | None, *, background: bool = False
+    ) -> list[list[Sample]]:
         assert policy is not None
         prompts, responses, finished = [], [], []
         for at in request.prompts:

@@ -27,8 +27,17 @@ def metrics_of(config: OnlineConfig) -> list[str]:
     one = torch.ones(1, 1)
     of_judges = [f"score{end}" for end in ("", "_low", "_high")] + ["unscorable"]
     of_judges += [f"gold{end}" for end in ("", "_low", "_high")] + ["unscorable_gold"] if config.gold else []
-    of_responses = [*monitor.lengths_of([1], [True]), *monitor.distances(one, one if config.measures_reference else None, one)]
-    return [*of_judges, *of_responses, "repetition", "records", *(["teacher_gap"] if hasattr(config, "teacher") else [])]
+    of_responses = [
+        *monitor.lengths_of([1], [True]),
+        *monitor.distances(one, one if config.measures_reference else None, one),
+    ]
+    return [
+        *of_judges,
+        *of_responses,
+        "repetition",
+        "records",
+        *(["teacher_gap"] if hasattr(config, "teacher") else []),
+    ]
 
 
 def evaluate(
@@ -58,11 +67,19 @@ def evaluate(
             metrics |= {name: mean.value, f"{name}_low": mean.low, f"{name}_high": mean.high} if mean.n else {}
             metrics[f"unscorable{suffix}"] = 1 - sum(map(len, known)) / sum(map(len, scores))
     flat = [sample for responses in samples for sample in responses]
-    metrics |= monitor.lengths_of([len(sample.written) for sample in flat], [sample.finish == "stop" for sample in flat])
+    metrics |= monitor.lengths_of(
+        [len(sample.written) for sample in flat], [sample.finish == "stop" for sample in flat]
+    )
     metrics["repetition"] = monitor.repetition([sample.written for sample in flat])
-    records = [as_tree(ids, responses, name=one.id) for one, ids, responses in zip(held_out, encoded, samples, strict=True)]
+    records = [
+        as_tree(ids, responses, name=one.id) for one, ids, responses in zip(held_out, encoded, samples, strict=True)
+    ]
     policy, reference = learner.actor.eval(), learner.reference if sampler.config.measures_reference else None
-    measure = lambda batch: {"policy": policy(batch)} | ({"reference": reference(batch)} if reference is not None else {})
+    measure = lambda batch: (
+        {"policy": policy(batch)} | ({"reference": reference(batch)} if reference is not None else {})
+    )
     records = learner.measured(records, [range(len(records))], measure, temperature=1.0)
     reference_logprobs = padded(records, "reference") if reference is not None else None
-    return metrics | monitor.distances(padded(records, "policy"), reference_logprobs, token_mask(records)) | more(records)
+    return (
+        metrics | monitor.distances(padded(records, "policy"), reference_logprobs, token_mask(records)) | more(records)
+    )

@@ -121,28 +121,46 @@ class Scorer:
     def judged(self, folder: Path, prompts: Sequence[Example], samples: Sequence[Sequence[Sample]]) -> list[Judged]:
         """Each prompt's samples with their scores and the rewards of their segments."""
         records = [self.record(example, each) for example, each in zip(prompts, samples, strict=True)]
-        dense = [[turn_rewards(s) if self.config.turn_rewards else np.full(len(s.written), np.nan) for s in each] for each in samples]
+        dense = [
+            [turn_rewards(s) if self.config.turn_rewards else np.full(len(s.written), np.nan) for s in each]
+            for each in samples
+        ]
         scored = self.ask(folder / "scores.jsonl", records, self.judges.judge)
         for name, judge in self.judges.dense.items():
-            self._add_segment_rewards(folder / f"scores-{name}.jsonl", judge, self.config.dense[name], records, samples, dense)
+            self._add_segment_rewards(
+                folder / f"scores-{name}.jsonl", judge, self.config.dense[name], records, samples, dense
+            )
         judged = []
         for example, each, rewards in zip(scored, samples, dense, strict=True):
-            parts = {p: np.array([r.meta["scores"][p] for r in example.responses], dtype=np.float64) for p in self.config.judge.parts}
+            parts = {
+                p: np.array([r.meta["scores"][p] for r in example.responses], dtype=np.float64)
+                for p in self.config.judge.parts
+            }
             token_values = {"sampler_logprobs": tuple(s.drawn_logp for s in each), "segment_rewards": tuple(rewards)}
             prompt = self.tokenizer.encode_prompt(example.prompt, example.tools)
             record = as_tree(prompt, each, name=example.id, where=example.where)
-            judged.append(Judged(example, replace(record, scores=scores_of(example), ratings=parts, token_values=token_values)))
+            judged.append(
+                Judged(example, replace(record, scores=scores_of(example), ratings=parts, token_values=token_values))
+            )
         return judged
 
     def gold_metrics(self, folder: Path, number: int, examples: Sequence[Example]) -> dict[str, float]:
         """Metrics of the gold judge's scores, in the rollouts that it scores."""
         if self.judges.gold is None or (number - 1) % self.config.gold_every:
             return {}
-        gold = np.stack([scores_of(example) for example in self.ask(folder / "scores-gold.jsonl", examples, self.judges.gold)])
-        return monitor.scores_of(gold, "gold") | monitor.agreement(np.stack([scores_of(example) for example in examples]), gold)
+        gold = np.stack(
+            [scores_of(example) for example in self.ask(folder / "scores-gold.jsonl", examples, self.judges.gold)]
+        )
+        return monitor.scores_of(gold, "gold") | monitor.agreement(
+            np.stack([scores_of(example) for example in examples]), gold
+        )
 
     def tensors(
-        self, records: Sequence[TokenizedRecord], greedy: Greedy | None, coefficients: Mapping[str, float], moments: Moments
+        self,
+        records: Sequence[TokenizedRecord],
+        greedy: Greedy | None,
+        coefficients: Mapping[str, float],
+        moments: Moments,
     ) -> tuple[RolloutTensors, dict[str, float]]:
         """What advantages are made of, with final scores; and with `normalise: running` the moments of all scores so far, as metrics."""
         parts = {part: np.stack([record.ratings[part] for record in records]) for part in self.config.judge.parts}
@@ -191,7 +209,10 @@ class Scorer:
                 own = [r.meta["step_scores"][: len(places)] for r, places in zip(record.responses, ends, strict=True)]
                 self._add(rewards[g], segment_rewards(np.concatenate(own), ends, offsets, config))
             return
-        asked = [segment_record(record, [text for text, _ in each], config) for record, each in zip(records, decoded, strict=True)]
+        asked = [
+            segment_record(record, [text for text, _ in each], config)
+            for record, each in zip(records, decoded, strict=True)
+        ]
         with_text = [g for g, (record, _) in enumerate(asked) if record.responses]
         scored = self.ask(path, [asked[g][0] for g in with_text], judge)
         for g, scores in zip(with_text, map(scores_of, scored), strict=True):
@@ -214,8 +235,12 @@ class Scorer:
         weights = {name: self.config.judge.weights.get(name, 1.0) for name in parts}
         if constraint is not None:
             weights[constraint.part] = -cost_weight
-        scaled = {name: _standardised(values) if self.config.normalise_parts else values for name, values in parts.items()}
-        total = np.sum([weights[name] * np.nan_to_num(values) for name, values in scaled.items()], axis=0) / (1 + cost_weight)
+        scaled = {
+            name: _standardised(values) if self.config.normalise_parts else values for name, values in parts.items()
+        }
+        total = np.sum([weights[name] * np.nan_to_num(values) for name, values in scaled.items()], axis=0) / (
+            1 + cost_weight
+        )
         unknown = unscorable(parts, self.config.judge.weights, () if constraint is None else (constraint.part,))
         return torch.from_numpy(np.where(unknown, np.nan, total))
 
@@ -260,7 +285,11 @@ def with_scores(moments: Moments, scores: Tensor) -> Moments:
     if not len(new):
         return moments
     gap = float(new.mean()) - mean
-    return total, mean + gap * len(new) / total, squares + float((new - new.mean()).square().sum()) + gap**2 * count * len(new) / total
+    return (
+        total,
+        mean + gap * len(new) / total,
+        squares + float((new - new.mean()).square().sum()) + gap**2 * count * len(new) / total,
+    )
 
 
 def normalised(scores: Tensor, moments: Moments) -> Tensor:
@@ -301,7 +330,8 @@ def segment_record(record: Example, texts: Sequence[str], config: DenseConfig) -
     for response, text, places in zip(record.responses, texts, ends, strict=True):
         starts = [0, *places][: len(places)] if config.of == "segment" else [0] * len(places)
         responses += [
-            replace(response, text=text[a:b].strip(), finished=True, score=None, meta={}) for a, b in zip(starts, places, strict=True)
+            replace(response, text=text[a:b].strip(), finished=True, score=None, meta={})
+            for a, b in zip(starts, places, strict=True)
         ]
     return replace(record, responses=tuple(responses)), ends
 
@@ -318,7 +348,10 @@ def segment_rewards(
         own = scores[at : at + len(places)]
         at += len(places)
         known = ~np.isnan(own)
-        own, places = own[known] - config.baseline, [place for place, is_known in zip(places, known, strict=True) if is_known]
+        own, places = (
+            own[known] - config.baseline,
+            [place for place, is_known in zip(places, known, strict=True) if is_known],
+        )
         if config.of == "gain":
             own = np.diff(own, prepend=0.0)
         rewards = np.full(len(tokens), np.nan)

@@ -51,7 +51,9 @@ class ActorCritic(LanguageModel):
         """The critic as a model of its own; a shared one is the policy's trunk with the value head."""
         if self.value_head is None:
             return self.critic
-        return RewardModel(self.hf, head=self.value_head, scoring=Scoring(), compute=self.backbone.compute, packed=self.backbone.packed)
+        return RewardModel(
+            self.hf, head=self.value_head, scoring=Scoring(), compute=self.backbone.compute, packed=self.backbone.packed
+        )
 
     def outputs(self, batch: Batch, trained: Trained = "all", teacher: Teaching | None = None) -> Outputs:
         """[M] log-probabilities, entropies and, with a critic, values. The policy gets no gradient if only the critic is trained.
@@ -63,9 +65,11 @@ class ActorCritic(LanguageModel):
             student = Predictions.of_states(self, self.backbone(batch), batch)
             compared = compare(student, batch.targets, teacher.predictions, teacher.mix)
             return Outputs(
-                token_logprobs=compared.logprobs, entropy=compared.entropy, divergence=compared.divergence,
+                token_logprobs=compared.logprobs,
+                entropy=compared.entropy,
+                divergence=compared.divergence,
                 teacher_logprobs=compared.teacher_logprobs,
-            )  # fmt: skip
+            )
         with torch.set_grad_enabled(torch.is_grad_enabled() and trained == "all"):
             states = self.backbone(batch)
             logprobs, entropy = token_logprobs_and_entropy(self.backbone, states, batch)
@@ -144,7 +148,9 @@ class OnlineLearner(Learner):
         outputs = self.actor.outputs(near, self.trained, self.teaching and self.teaching(near))
         return replace(on_device(outputs, batch.input_ids.device), coefficients=self.coefficients)
 
-    def losses(self, records: Sequence[TokenizedRecord], index: int, should_stop: Callable[[], bool]) -> Iterator[tuple[Tensor, Metrics]]:
+    def losses(
+        self, records: Sequence[TokenizedRecord], index: int, should_stop: Callable[[], bool]
+    ) -> Iterator[tuple[Tensor, Metrics]]:
         """The losses on the rollout's records, then those on the pretraining text."""
         self.trained = "critic" if index < self.critic_warmup else "all"
         yield from super().losses(records, index, should_stop)
@@ -174,7 +180,9 @@ class OnlineLearner(Learner):
         """
         own: dict[int, dict[str, Any]] = {}
         for group in groups:
-            for part, idle in process_microbatches([records[i] for i in group], self.tokens_per_microbatch, *self.world.batches):
+            for part, idle in process_microbatches(
+                [records[i] for i in group], self.tokens_per_microbatch, *self.world.batches
+            ):
                 if should_stop():
                     raise Interrupted
                 chosen = [group[i] for i in part]
@@ -186,4 +194,7 @@ class OnlineLearner(Learner):
                     for i in chosen if self.world.counts and not idle else ():
                         own.setdefault(i, {})[name] = tuple(next(each) for _ in records[i].responses)
         known = {i: values for part in self.world.gather(own) for i, values in part.items()}
-        return [replace(record, token_values={**record.token_values, **known.get(i, {})}) for i, record in enumerate(records)]
+        return [
+            replace(record, token_values={**record.token_values, **known.get(i, {})})
+            for i, record in enumerate(records)
+        ]

@@ -21,7 +21,9 @@ WEAK = 0.25
 """A penalty below this share of the scores' standard deviation changes hardly anything."""
 
 
-def of_rollout(records: Sequence[TokenizedRecord], tensors: RolloutTensors, returns: Tensor | None, *, compare_sampler: bool) -> Metrics:
+def of_rollout(
+    records: Sequence[TokenizedRecord], tensors: RolloutTensors, returns: Tensor | None, *, compare_sampler: bool
+) -> Metrics:
     """All metrics of a rollout except times.
 
     Where the old log-probabilities are the sampler's, the first step measures the KL. With `compare_sampler` their difference from the
@@ -29,11 +31,15 @@ def of_rollout(records: Sequence[TokenizedRecord], tensors: RolloutTensors, retu
     """
     metrics = scores_of(np.stack([record.scores for record in records]))
     parts = {name: np.stack([record.ratings[name] for record in records]) for name in records[0].ratings}
-    metrics |= {f"score_{name}": float(np.nanmean(scores)) for name, scores in parts.items() if not np.isnan(scores).all()}
+    metrics |= {
+        f"score_{name}": float(np.nanmean(scores)) for name, scores in parts.items() if not np.isnan(scores).all()
+    }
     if tensors.segment_ends.any() and tensors.scored.any():
         metrics["dense_reward"] = float(tensors.dense_rewards.sum(1)[tensors.scored.flatten()].mean())
     responses = [ids.tolist() for ids in written(records)]
-    metrics |= lengths_of([len(ids) for ids in responses], [finished for record in records for finished in record.finished])
+    metrics |= lengths_of(
+        [len(ids) for ids in responses], [finished for record in records for finished in record.finished]
+    )
     measured = "old_logprobs" in records[0].token_values
     metrics |= distances(tensors.old_logprobs, tensors.reference_logprobs, tensors.mask, kl=measured)
     metrics["repetition"] = repetition(responses)
@@ -166,7 +172,11 @@ def alarm(history: Sequence[Metrics], config: AlarmConfig) -> str | None:
     window = config.window
     if len(history) < 2 * window:
         return None
-    first, last, series = history[:window], history[-window:], lambda name: [row[name] for row in history if name in row]
+    first, last, series = (
+        history[:window],
+        history[-window:],
+        lambda name: [row[name] for row in history if name in row],
+    )
     reasons = []
     if config.kl is not None and (kl := _mean(last, "kl_response_k3")) is not None and kl > config.kl:
         reasons.append(t("KL to the reference is {kl:.3g} nats a response, above {most:g}", kl, config.kl))
@@ -183,8 +193,17 @@ def alarm(history: Sequence[Metrics], config: AlarmConfig) -> str | None:
     if fall := _fall(series("gold"), window):
         reasons.append(t("the gold score fell from {old:.3g} to {new:.3g}", *fall))
     if _negative(correlations := series("gold_agreement"), window):
-        reasons.append(t("score and gold score now disagree: their correlation per prompt is {n:.2g}", np.mean(correlations[-window:])))
-    return t("the score rose from {old:.3g} to {new:.3g}, but {reasons}", before, after, listed(reasons, "; ")) if reasons else None
+        reasons.append(
+            t(
+                "score and gold score now disagree: their correlation per prompt is {n:.2g}",
+                np.mean(correlations[-window:]),
+            )
+        )
+    return (
+        t("the score rose from {old:.3g} to {new:.3g}, but {reasons}", before, after, listed(reasons, "; "))
+        if reasons
+        else None
+    )
 
 
 def _mean(rows: Sequence[Metrics], key: str) -> float | None:

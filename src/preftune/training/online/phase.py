@@ -85,7 +85,11 @@ class Draw:
     def next_prompts(self) -> list[int]:
         """The prompts to sample now; none if the rollout has what it needs."""
         missing = self.order.config.prompts_per_rollout - len(self.prompts)
-        return self.order.next(self.order.after(self.start, self.taken), missing) if self.attempt <= self._redraws and missing else []
+        return (
+            self.order.next(self.order.after(self.start, self.taken), missing)
+            if self.attempt <= self._redraws and missing
+            else []
+        )
 
     def add(self, prompts: Sequence[int], judged: Sequence[Judged]) -> None:
         """Keep the responses to these prompts that can teach something."""
@@ -129,7 +133,9 @@ class Phase:
     cursor: Cursor = field(default_factory=Cursor)
     """How far the prompts are used up."""
 
-    def next_rollout(self, config: OnlineConfig, rollout: Mapping[str, float], step: Step, responses: int, done: int) -> bool:
+    def next_rollout(
+        self, config: OnlineConfig, rollout: Mapping[str, float], step: Step, responses: int, done: int
+    ) -> bool:
         """After a rollout's last step: update the coefficients and begin the next rollout. True if there is an alarm now, the first one.
 
         `rollout` are its metrics, `responses` how many it had, and `done` how many steps are done now.
@@ -138,13 +144,17 @@ class Phase:
         self.history.append({key: metrics[key] for key in IN_HISTORY if key in metrics})
         if "scores_seen" in metrics:
             self.seen = (metrics["scores_seen"], metrics["scores_mean"], metrics["scores_squares"])
-        self.coefficients = next_coefficients(self.coefficients, config, metrics, responses, step.metrics.get("step_kl", 0.0))
+        self.coefficients = next_coefficients(
+            self.coefficients, config, metrics, responses, step.metrics.get("step_kl", 0.0)
+        )
         new_alarm = alarm(self.history, config.alarms) if config.alarms is not None and self.alarm is None else None
         if new_alarm:
             self.alarm, self.alarm_step = new_alarm, done
         if self.alarm is not None:
             step.metrics["alarm"] = 1.0
-        step.metrics.update({f"coefficient_{name}": value for name, value in self.coefficients.items() if name != "value"})
+        step.metrics.update(
+            {f"coefficient_{name}": value for name, value in self.coefficients.items() if name != "value"}
+        )
         self.drawn = self.began if config.rollout.asynchronous else done
         self.rollout, self.made, self.began = self.rollout + 1, 0, done
         return new_alarm is not None
@@ -164,7 +174,11 @@ def initial_coefficients(config: OnlineConfig, critic_shared: bool) -> dict[str,
 
 
 def next_coefficients(
-    coefficients: Mapping[str, float], config: OnlineConfig, metrics: Mapping[str, float], responses: int, step_kl: float
+    coefficients: Mapping[str, float],
+    config: OnlineConfig,
+    metrics: Mapping[str, float],
+    responses: int,
+    step_kl: float,
 ) -> dict[str, float]:
     """The coefficients after a rollout with these metrics and so many responses, whose last step had the KL `step_kl`.
 

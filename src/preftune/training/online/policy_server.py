@@ -38,10 +38,14 @@ def server_arguments(config: OnlineConfig, policy: LanguageModel, device: torch.
         return ()
     torch.cuda.empty_cache()
     free, total = torch.cuda.mem_get_info(device)
-    needed = SPARE + 4 * max(parameter.numel() for parameter in policy.parameters())  # new weights are checked in fp32, one at a time
+    needed = SPARE + 4 * max(
+        parameter.numel() for parameter in policy.parameters()
+    )  # new weights are checked in fp32, one at a time
     sleeps = not config.rollout.asynchronous
     if not sleeps:
-        parts = estimate(config, typical(config)(config.tokens_per_microbatch), policy.backbone.compute, on_cpu=False).parts
+        parts = estimate(
+            config, typical(config)(config.tokens_per_microbatch), policy.backbone.compute, on_cpu=False
+        ).parts
         needed += int(parts["gradients"] + parts["activations"])
     share = int(100 * max(0.0, free - needed) / total) / 100
     return ("--gpu-memory-utilization", f"{max(share, 0.01):.2f}", *(("--enable-sleep-mode",) if sleeps else ()))
@@ -49,7 +53,9 @@ def server_arguments(config: OnlineConfig, policy: LanguageModel, device: torch.
 
 def weights_size(policy: LanguageModel) -> int:
     """Bytes of the policy's weights as a server computes with them."""
-    numbers = [getattr(parameter, "quant_state", None) or parameter for parameter in policy.hf.parameters()]  # 4 bits are unpacked
+    numbers = [
+        getattr(parameter, "quant_state", None) or parameter for parameter in policy.hf.parameters()
+    ]  # 4 bits are unpacked
     return sum(each.shape.numel() for each in numbers) * policy.backbone.compute.itemsize
 
 
@@ -96,13 +102,20 @@ class PolicyServer:
             shared = own and self.world.device.type == "cuda"
             vllm = vllm.model_copy(update={"weights": "ipc" if shared else "folder"})
         if own:
-            beside = server_arguments(self.config, policy, self.world.device)  # a divided policy comes here as a copy on the CPU
+            beside = server_arguments(
+                self.config, policy, self.world.device
+            )  # a divided policy comes here as a copy on the CPU
             self._sleeps = "--enable-sleep-mode" in beside
             vllm = vllm.model_copy(update={"arguments": (*beside, *vllm.arguments)})  # the user's come later and win
         self._server = server = VllmServer(
-            vllm, "", frozenset(self.tokenizer.turn_ends), self.tokenizer.decode,
-            compute=policy.backbone.compute, cache_bytes=cache_size(rollout.cache_gb, CPU), say=self._say,
-        )  # fmt: skip
+            vllm,
+            "",
+            frozenset(self.tokenizer.turn_ends),
+            self.tokenizer.decode,
+            compute=policy.backbone.compute,
+            cache_bytes=cache_size(rollout.cache_gb, CPU),
+            say=self._say,
+        )
         if own:
             assert self._scratch is not None
             self._say("Starting vLLM with the policy; this may take minutes")

@@ -45,7 +45,15 @@ from preftune.training.online.steps import CRITIC, OnlineSteps
 from preftune.training.prepared import PreparedRun
 from preftune.training.reference import RunningAverage, make_reference
 from preftune.training.responses import ShownResponses
-from preftune.training.setup import find_model, other_inputs, require_whole_images, tokenise, training_tokenizer, usable_prompts, window_of
+from preftune.training.setup import (
+    find_model,
+    other_inputs,
+    require_whole_images,
+    tokenise,
+    training_tokenizer,
+    usable_prompts,
+    window_of,
+)
 from preftune.training.sharding import open_everywhere
 from preftune.training.usable import require
 
@@ -64,11 +72,17 @@ class OnlineRun(PreparedRun):
         assert method.policy_gradient is not None
         self.method, self.policy_gradient, self.config, self.world = method, method.policy_gradient, config, world
         require_settings(method, config)
-        images = not (config.environment or config.tools) or config.rollout.engine is not EngineName.vllm  # that reads prompts alone
-        splits = read_splits(config, prompts=not config.reads_responses, every_row=config.every_row, images=images, reads=config.reads)
+        images = (
+            not (config.environment or config.tools) or config.rollout.engine is not EngineName.vllm
+        )  # that reads prompts alone
+        splits = read_splits(
+            config, prompts=not config.reads_responses, every_row=config.every_row, images=images, reads=config.reads
+        )
         self.learns_from = splits.train.examples
         self.source, self.tokenizer = find_model(config)
-        critic, about_critic = find_critic(config, self.source, self.tokenizer) if self.policy_gradient.critic else (None, [])
+        critic, about_critic = (
+            find_critic(config, self.source, self.tokenizer) if self.policy_gradient.critic else (None, [])
+        )
         hashes, self.read_as = splits.hashes | other_inputs(config), splits.read_as
         if critic is not None and critic is not self.source:
             hashes[f"critic {critic.name}"] = load.fingerprint(critic)
@@ -84,20 +98,43 @@ class OnlineRun(PreparedRun):
         self.held_out, held_out_too_long = fitting(held_out, self.tokenizer, config, window) if held_out else ([], [])
         self.compute = compute_dtype(config.precision, world.device)
         about_prompts = self.choose_prompts()
-        tried = answered(self.prompts[0], self.tokenizer, self.environment, config.max_length - config.rollout.max_new_tokens)
+        tried = answered(
+            self.prompts[0], self.tokenizer, self.environment, config.max_length - config.rollout.max_new_tokens
+        )
         self.judges = open_judges(config, self.compute, world.device, tried, [*self.prompts, *self.held_out])
-        pretraining, text_hashes = read_pretraining(config, self.source, self.tokenizer) if config.pretraining else (None, {})
-        seen = [images_of(self.tokenizer.encode_prompt(example.prompt, example.tools)) for example in (*self.prompts, *self.held_out)]
+        pretraining, text_hashes = (
+            read_pretraining(config, self.source, self.tokenizer) if config.pretraining else (None, {})
+        )
+        seen = [
+            images_of(self.tokenizer.encode_prompt(example.prompt, example.tools))
+            for example in (*self.prompts, *self.held_out)
+        ]
         require_whole_images(config, seen)
-        self.learner = make_learner(self.policy_gradient, config, world, self.source, critic, pretraining, self.compute, seen)
+        self.learner = make_learner(
+            self.policy_gradient, config, world, self.source, critic, pretraining, self.compute, seen
+        )
         for record in pretraining.records if pretraining else ():
-            self.learner.actor.backbone.require_positions(len(record.prompt) + max(map(len, record.responses)), record.where)
+            self.learner.actor.backbone.require_positions(
+                len(record.prompt) + max(map(len, record.responses)), record.where
+            )
         about_judges = [notice for judge in self.judges.everyone for notice in judge.notices]
         about_model = self.learner.actor.backbone.notices
-        self.notices = [*notices, *too_long, *held_out_too_long, *about_prompts, *about_critic, *about_judges, *about_model]
+        self.notices = [
+            *notices,
+            *too_long,
+            *held_out_too_long,
+            *about_prompts,
+            *about_critic,
+            *about_judges,
+            *about_model,
+        ]
         self.example = prompt_as_read(self.tokenizer, self.prompts[0])
         self.hashes, self.model_hash = (
-            hashes | text_hashes | files_hash(seen) | self.judges.inputs | (self.environment.code if self.environment else {}),
+            hashes
+            | text_hashes
+            | files_hash(seen)
+            | self.judges.inputs
+            | (self.environment.code if self.environment else {}),
             load.fingerprint(self.source),
         )
 
@@ -109,13 +146,19 @@ class OnlineRun(PreparedRun):
         """What was checked before."""
         yield Line("prompts", True, t("{n} to train on, {held_out} held out", len(self.prompts), len(self.held_out)))
         yield Line("judges", True, "each answers for a response to the first prompt")
-        yield Line("packed = padded", True, listed(self.learner.actor.backbone.notices, " ") or "hidden states of both layouts agree")
+        yield Line(
+            "packed = padded",
+            True,
+            listed(self.learner.actor.backbone.notices, " ") or "hidden states of both layouts agree",
+        )
 
     def train(self, job: Job) -> None:
         """The training loop on rollouts."""
         say = partial(job.console.print, soft_wrap=True)
         with self.steps(job) as steps:
-            responses = ShownResponses(job, self.learner.actor, self.tokenizer, self.held_out, self.prompts, self.environment)
+            responses = ShownResponses(
+                job, self.learner.actor, self.tokenizer, self.held_out, self.prompts, self.environment
+            )
             loop = Loop(job, self.learner, steps, on_evaluation=responses.write)
             if not loop.restore():
                 responses.write("before")
@@ -125,15 +168,24 @@ class OnlineRun(PreparedRun):
             if not steps.phase.scores_differed:
                 start = t("The judge taught nothing" if steps.phase.moved else "No weight changed")
                 say(t("[bold yellow]{start}: {why}[/bold yellow]", start, t(EQUAL_SCORES)))
-        critic = t(", {output}/{critic} its critic", self.config.output, CRITIC) if self.learner.actor.has_values else ""
+        critic = (
+            t(", {output}/{critic} its critic", self.config.output, CRITIC) if self.learner.actor.has_values else ""
+        )
         say(t("Done: {output}/final is a plain Hugging Face model{critic}.", self.config.output, critic))
 
     def steps(self, job: Job) -> OnlineSteps:
         """Where the training loop takes its steps from."""
         return OnlineSteps(
-            job, self.config, self.policy_gradient, self.learner, self.tokenizer, self.judges, self.prompts, self.held_out,
+            job,
+            self.config,
+            self.policy_gradient,
+            self.learner,
+            self.tokenizer,
+            self.judges,
+            self.prompts,
+            self.held_out,
             self.environment,
-        )  # fmt: skip
+        )
 
     def _summary(self, steps: int) -> str:
         """What is about to happen."""
@@ -143,10 +195,20 @@ class OnlineRun(PreparedRun):
         return t(
             "{title} of {model}: {steps} steps of {prompts} prompts, {responses} responses to each, sampled {rollout} prompts at a time at "
             "temperature {temperature:g}; {all} prompts, {held_out} held out; {weights:.1f}M weights train{critic}, {type} on {device}.",
-            t(self.method.title), self.source.name, steps, config.prompts_per_step, rollout.n, config.prompts_per_rollout,
-            rollout.temperature, len(self.prompts), len(self.held_out), weights, critic, str(self.compute).removeprefix("torch."),
+            t(self.method.title),
+            self.source.name,
+            steps,
+            config.prompts_per_step,
+            rollout.n,
+            config.prompts_per_rollout,
+            rollout.temperature,
+            len(self.prompts),
+            len(self.held_out),
+            weights,
+            critic,
+            str(self.compute).removeprefix("torch."),
             self.world.device.type,
-        )  # fmt: skip
+        )
 
 
 def require_settings(method: Method, config: OnlineConfig) -> None:
@@ -154,7 +216,11 @@ def require_settings(method: Method, config: OnlineConfig) -> None:
     assert method.policy_gradient is not None
     if method.policy_gradient.group and config.rollout.n < 2:
         raise UserError(
-            t("{title} compares the responses to a prompt with each other, and {n} is too few", t(method.title), config.rollout.n),
+            t(
+                "{title} compares the responses to a prompt with each other, and {n} is too few",
+                t(method.title),
+                config.rollout.n,
+            ),
             where="rollout.n",
             fix="Set it to 2 or more.",
         )
@@ -174,16 +240,24 @@ def open_environment(config: OnlineConfig) -> Environment | None:
     return environment
 
 
-def fitting(prompts: list[Example], tokenizer: ChatTokenizer, config: OnlineConfig, window: float) -> tuple[list[Example], list[str]]:
+def fitting(
+    prompts: list[Example], tokenizer: ChatTokenizer, config: OnlineConfig, window: float
+) -> tuple[list[Example], list[str]]:
     """The prompts that fit into `max_length` with a whole response, and leave some of the model's `window` for one.
 
     The second value is a notice about the others. Raises UserError if none fits.
     """
     longest = config.max_length - config.rollout.max_new_tokens
-    why = t("with {n} new tokens they are longer than max_length ({most})", config.rollout.max_new_tokens, config.max_length)
+    why = t(
+        "with {n} new tokens they are longer than max_length ({most})", config.rollout.max_new_tokens, config.max_length
+    )
     fix = "Raise it, or lower rollout.max_new_tokens."
     if longest >= window:
-        longest, why, fix = int(window) - 1, t("they fill the {window} tokens that the model can read", window), "Take shorter prompts."
+        longest, why, fix = (
+            int(window) - 1,
+            t("they fill the {window} tokens that the model can read", window),
+            "Take shorter prompts.",
+        )
     short = [example for example in prompts if len(tokenizer.encode_prompt(example.prompt, example.tools)) <= longest]
     if len(short) == len(prompts):
         return prompts, []
@@ -196,14 +270,26 @@ def fitting(prompts: list[Example], tokenizer: ChatTokenizer, config: OnlineConf
     return short, [what + "."]
 
 
-def open_judges(config: OnlineConfig, compute: torch.dtype, device: torch.device, answered: Example, prompts: Sequence[Example]) -> Judges:
+def open_judges(
+    config: OnlineConfig, compute: torch.dtype, device: torch.device, answered: Example, prompts: Sequence[Example]
+) -> Judges:
     """The judges; each has checked all `prompts`, and has scored the `answered` prompt once."""
     sizes = {"max_length": config.max_length, "tokens_per_microbatch": config.tokens_per_microbatch}
     opened = lambda one: open_judge(one, compute=compute, device=device, **sizes, any_length=True)
-    weights = config.judge.weights if config.constraint is None else {**config.judge.weights, config.constraint.part: 0.0}
-    judge = opened(config.judge.model_copy(update={"weights": weights}))  # the cost isn't part of the score in the metrics
-    part = lambda dense: JudgeConfig.model_validate({"use": dense.use, "options": dense.options, "endpoint": dense.endpoint})
-    judges = Judges(judge, {name: opened(part(one)) for name, one in config.dense.items()}, opened(config.gold) if config.gold else None)
+    weights = (
+        config.judge.weights if config.constraint is None else {**config.judge.weights, config.constraint.part: 0.0}
+    )
+    judge = opened(
+        config.judge.model_copy(update={"weights": weights})
+    )  # the cost isn't part of the score in the metrics
+    part = lambda dense: JudgeConfig.model_validate(
+        {"use": dense.use, "options": dense.options, "endpoint": dense.endpoint}
+    )
+    judges = Judges(
+        judge,
+        {name: opened(part(one)) for name, one in config.dense.items()},
+        opened(config.gold) if config.gold else None,
+    )
     columns = columns_of(prompts)
     for function in judges.functions:
         function.columns |= columns
@@ -231,17 +317,27 @@ def answered(prompt: Example, tokenizer: ChatTokenizer, environment: Environment
     return replace(prompt, responses=(replace(response, meta=meta),))
 
 
-def read_pretraining(config: OnlineConfig, source: load.ModelSource, tokenizer: ChatTokenizer) -> tuple[Pretraining, dict[str, str]]:
+def read_pretraining(
+    config: OnlineConfig, source: load.ModelSource, tokenizer: ChatTokenizer
+) -> tuple[Pretraining, dict[str, str]]:
     """The records for the supervised loss, and the hashes of their files. They are read as the prompts are, or as their section says."""
     assert config.pretraining is not None
-    own = {name: getattr(config.pretraining.data, name) for name in ("template", "system") if config.pretraining.data.changed(name)}
+    own = {
+        name: getattr(config.pretraining.data, name)
+        for name in ("template", "system")
+        if config.pretraining.data.changed(name)
+    }
     if own:
         tokenizer = training_tokenizer(source, config.model_copy(update={"data": config.data.model_copy(update=own)}))
     data = read(config.pretraining.data)
     assert SFT.loss is not None
     require(SFT, SFT.options(), data.examples, "pretraining.data")
-    texts = tokenise(data, tokenizer, SFT.loss, SFT.options(), config.max_length, on_error=config.pretraining.data.on_error)
-    return Pretraining(texts.tokenized, config.pretraining.weight, config.pretraining.prompts_per_step, config.seed), texts.hashes
+    texts = tokenise(
+        data, tokenizer, SFT.loss, SFT.options(), config.max_length, on_error=config.pretraining.data.on_error
+    )
+    return Pretraining(
+        texts.tokenized, config.pretraining.weight, config.pretraining.prompts_per_step, config.seed
+    ), texts.hashes
 
 
 def make_learner(
@@ -271,7 +367,9 @@ def make_learner(
             prove_images(model.backbone, images)
         if critic is not None and critic.head.out_features > 1:
             raise UserError(
-                "a critic has one value, and this reward model has several heads", where="method.critic", fix="Set it to policy."
+                "a critic has one value, and this reward model has several heads",
+                where="method.critic",
+                fix="Set it to policy.",
             )
         return ActorCritic(policy, critic, shared=shared)
 
@@ -301,7 +399,9 @@ def make_learner(
     return learner
 
 
-def find_critic(config: OnlineConfig, policy: load.ModelSource, tokenizer: ChatTokenizer) -> tuple[load.ModelSource | None, list[str]]:
+def find_critic(
+    config: OnlineConfig, policy: load.ModelSource, tokenizer: ChatTokenizer
+) -> tuple[load.ModelSource | None, list[str]]:
     """The model that a separate critic starts from, and a notice if that isn't the reward model in `judge`."""
     wanted, judge = config.method.critic, config.judge
     if wanted == "shared":
@@ -309,15 +409,27 @@ def find_critic(config: OnlineConfig, policy: load.ModelSource, tokenizer: ChatT
     if wanted not in ("auto", "policy"):
         source = load.locate(wanted)
         if not load.same_tokens(source, tokenizer):
-            raise UserError("the critic must read the policy's tokens, and this model has another tokenizer", where="method.critic")
+            raise UserError(
+                "the critic must read the policy's tokens, and this model has another tokenizer", where="method.critic"
+            )
         return source, []
     if wanted == "policy" or judge.use is None or is_rule(judge.use):
         return policy, []
     source = load.locate(judge.use)
     if load.reads_both_ways(source):
-        return policy, [t("The critic starts as a copy of the policy: {judge} reads texts in both directions.", judge.use)]
+        return policy, [
+            t("The critic starts as a copy of the policy: {judge} reads texts in both directions.", judge.use)
+        ]
     heads = load.read_config(source.plain).num_labels if source.base is None else 1
-    why = "{judge} has another tokenizer" if not load.same_tokens(source, tokenizer) else "{judge} has several heads" if heads > 1 else ""
+    why = (
+        "{judge} has another tokenizer"
+        if not load.same_tokens(source, tokenizer)
+        else "{judge} has several heads"
+        if heads > 1
+        else ""
+    )
     if not why and source.base is None and scoring_of(load.read_config(source.plain), heads).steps:
         why = "{judge} scores steps, not what is still to come"
-    return (policy, [t("The critic starts as a copy of the policy: {why}.", t(why, judge.use))]) if why else (source, [])
+    return (
+        (policy, [t("The critic starts as a copy of the policy: {why}.", t(why, judge.use))]) if why else (source, [])
+    )

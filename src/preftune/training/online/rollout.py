@@ -31,10 +31,15 @@ EARLIER_FILE = "experience.safetensors"
 """Its name in release a55290e, which also had other names for what is in it."""
 SHOWN = "shown.json"
 _EARLIER = {
-    "figures": "metrics", "taken": "prompts_taken", "told/old": "tokens/old_logprobs", "told/drawn": "tokens/sampler_logprobs",
-    "told/reference": "tokens/reference_logprobs", "told/value": "tokens/values", "told/advantage": "tokens/advantages",
+    "figures": "metrics",
+    "taken": "prompts_taken",
+    "told/old": "tokens/old_logprobs",
+    "told/drawn": "tokens/sampler_logprobs",
+    "told/reference": "tokens/reference_logprobs",
+    "told/value": "tokens/values",
+    "told/advantage": "tokens/advantages",
     "told/return": "tokens/returns",
-}  # fmt: skip
+}
 
 
 @dataclass(frozen=True)
@@ -74,14 +79,25 @@ class Rollout:
             "counts": torch.tensor([len(t.responses) for t in self.records]),
             "response_lengths": torch.tensor([len(r) for r in responses]),
             "responses": flat(responses),
-            **({"loss_mask": flat([mask for t in self.records for mask in t.loss_mask or ()])} if self.records[0].loss_mask else {}),
+            **(
+                {"loss_mask": flat([mask for t in self.records for mask in t.loss_mask or ()])}
+                if self.records[0].loss_mask
+                else {}
+            ),
             "finished": torch.tensor([f for t in self.records for f in t.finished]),
             "scores": flat([t.scores for t in self.records]),
             "weights": flat([np.ones(len(t.responses)) if t.weights is None else t.weights for t in self.records]),
             **_taught(self.records),
-            **{f"tokens/{name}": flat([v for t in self.records for v in t.token_values[name]]) for name in self.records[0].token_values},
+            **{
+                f"tokens/{name}": flat([v for t in self.records for v in t.token_values[name]])
+                for name in self.records[0].token_values
+            },
         }
-        facts = {"names": [[t.id, t.where] for t in self.records], "metrics": self.metrics, "prompts_taken": self.prompts_taken}
+        facts = {
+            "names": [[t.id, t.where] for t in self.records],
+            "metrics": self.metrics,
+            "prompts_taken": self.prompts_taken,
+        }
         with explained("saving a rollout", path):
             replace_file(path, save(tensors, {"facts": json.dumps(facts)}))
 
@@ -95,17 +111,32 @@ class Rollout:
         prompts = split(arrays["prompts"], arrays["prompt_lengths"])
         responses, owners = split(arrays["responses"], lengths), split(np.arange(len(lengths)), counts)
         masks = split(arrays["loss_mask"], lengths) if "loss_mask" in arrays else None
-        taught = split(arrays["teacher_prompts"], arrays["teacher_lengths"]) if "teacher_prompts" in arrays else [None] * len(prompts)
+        taught = (
+            split(arrays["teacher_prompts"], arrays["teacher_lengths"])
+            if "teacher_prompts" in arrays
+            else [None] * len(prompts)
+        )
         written = lengths if masks is None else [int(mask.sum()) for mask in masks]
-        tokens = {name.removeprefix("tokens/"): split(values, written) for name, values in arrays.items() if name.startswith("tokens/")}
+        tokens = {
+            name.removeprefix("tokens/"): split(values, written)
+            for name, values in arrays.items()
+            if name.startswith("tokens/")
+        }
         records = []
         for prompt, own, seen, (name, where) in zip(prompts, owners, taught, facts["names"], strict=True):
             record = TokenizedRecord(
-                name, where, prompt, tuple(responses[r] for r in own), tuple(arrays["finished"][own].tolist()), arrays["scores"][own],
-                np.zeros((len(own), len(own))), weights=arrays["weights"][own],
+                name,
+                where,
+                prompt,
+                tuple(responses[r] for r in own),
+                tuple(arrays["finished"][own].tolist()),
+                arrays["scores"][own],
+                np.zeros((len(own), len(own))),
+                weights=arrays["weights"][own],
                 loss_mask=None if masks is None else tuple(masks[r] for r in own),
-                token_values={key: tuple(values[r] for r in own) for key, values in tokens.items()}, teacher_prompt=seen,
-            )  # fmt: skip
+                token_values={key: tuple(values[r] for r in own) for key, values in tokens.items()},
+                teacher_prompt=seen,
+            )
             records.append(record)
         return cls(records, facts["metrics"], facts["prompts_taken"])
 
@@ -115,7 +146,10 @@ def _taught(records: Sequence[TokenizedRecord]) -> dict[str, Tensor]:
     if all(record.teacher_prompt is None for record in records):
         return {}
     prompts = [record.prompt if record.teacher_prompt is None else record.teacher_prompt for record in records]
-    return {"teacher_prompts": torch.from_numpy(np.concatenate(prompts)), "teacher_lengths": torch.tensor([len(p) for p in prompts])}
+    return {
+        "teacher_prompts": torch.from_numpy(np.concatenate(prompts)),
+        "teacher_lengths": torch.tensor([len(p) for p in prompts]),
+    }
 
 
 @dataclass(frozen=True)
@@ -158,7 +192,9 @@ class RolloutFiles:
                 text = transcript(response.meta[DIALOGUE]["messages"]) if DIALOGUE in response.meta else response.text
                 row = {"prompt": example.plain_prompt, "response": text, "score": response.score, "tokens": len(ids)}
                 rows.append({**row, "finish": "stop" if finished else "length"})
-        replace_file(self.folder(number) / SHOWN, json.dumps(_to_read(rows, number), ensure_ascii=False, indent=1).encode())
+        replace_file(
+            self.folder(number) / SHOWN, json.dumps(_to_read(rows, number), ensure_ascii=False, indent=1).encode()
+        )
 
     def tidy(self, needed: Collection[int]) -> None:
         """Remove the files of rollouts before the newest of the `needed` ones, but not those of needed ones and not `shown.json`."""
@@ -210,7 +246,10 @@ def split(values: np.ndarray, lengths: Iterable[int]) -> list[np.ndarray]:
 def written(records: Sequence[TokenizedRecord]) -> list[np.ndarray]:
     """The token ids that the model wrote in each response."""
     masks = [mask for record in records for mask in record.loss_mask or [slice(None)] * len(record.responses)]
-    return [response[mask] for mask, response in zip(masks, (r for record in records for r in record.responses), strict=True)]
+    return [
+        response[mask]
+        for mask, response in zip(masks, (r for record in records for r in record.responses), strict=True)
+    ]
 
 
 def longest_turns(record: TokenizedRecord) -> list[int]:
@@ -222,7 +261,11 @@ def longest_turns(record: TokenizedRecord) -> list[int]:
 
 def padded(records: Sequence[TokenizedRecord], name: str) -> Tensor:
     """[R, T] float64: the numbers of this name of all responses' tokens, 0 after the last token."""
-    rows = [torch.from_numpy(np.asarray(values, dtype=np.float64)) for record in records for values in record.token_values[name]]
+    rows = [
+        torch.from_numpy(np.asarray(values, dtype=np.float64))
+        for record in records
+        for values in record.token_values[name]
+    ]
     return torch.nn.utils.rnn.pad_sequence(rows, batch_first=True)
 
 
@@ -232,7 +275,9 @@ def token_mask(records: Sequence[TokenizedRecord]) -> Tensor:
     return torch.arange(int(lengths.max())) < lengths.unsqueeze(1)
 
 
-def with_token_values(records: Sequence[TokenizedRecord], drop: Collection[str] = (), **values: Tensor | None) -> list[TokenizedRecord]:
+def with_token_values(
+    records: Sequence[TokenizedRecord], drop: Collection[str] = (), **values: Tensor | None
+) -> list[TokenizedRecord]:
     """The records with more numbers per token, from [R, T] tensors by name (None is skipped), and without those in `drop`."""
     arrays = {name: tensor.double().numpy() for name, tensor in values.items() if tensor is not None}
     changed, row = [], 0

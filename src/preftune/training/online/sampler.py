@@ -78,7 +78,9 @@ class RolloutSampler:
         self.sampling = Sampling.of(self.config, self.config.rollout.temperature)
         self.background = Background(self.policy)
         self.server = (
-            PolicyServer(self.config, self.tokenizer, self.console, self.world) if self.config.rollout.engine is EngineName.vllm else None
+            PolicyServer(self.config, self.tokenizer, self.console, self.world)
+            if self.config.rollout.engine is EngineName.vllm
+            else None
         )
 
     def sample(self, request: RolloutRequest) -> list[list[Sample]]:
@@ -108,7 +110,9 @@ class RolloutSampler:
             if not own:
                 return []
             engine = self._engine(policy, step, [examples[place] for place in places])
-            numbers = [range(n * place, n * place + n) for place in places]  # a prompt that occurs twice gets different responses
+            numbers = [
+                range(n * place, n * place + n) for place in places
+            ]  # a prompt that occurs twice gets different responses
             samples = list(engine.generate(own, numbers, sampling, self.config.seed, should_stop=should_stop))
             if len(samples) < n * len(own):
                 raise Interrupted
@@ -146,7 +150,9 @@ class RolloutSampler:
         own = [request.prompts[place] for place in places]
         return replace(request, path=self.world.own_file(request.path), prompts=own, first=request.first + places.start)
 
-    def _sample(self, request: RolloutRequest, policy: LanguageModel | None, *, background: bool = False) -> list[list[Sample]]:
+    def _sample(
+        self, request: RolloutRequest, policy: LanguageModel | None, *, background: bool = False
+    ) -> list[list[Sample]]:
         """The responses to each prompt by this process alone. A signal doesn't interrupt what samples in the background.
 
         What the journal already holds is not sampled again. Responses are written AT_ONCE at a time, because their log-probabilities are
@@ -156,10 +162,21 @@ class RolloutSampler:
         if not prompts:
             return []
         seed = int(np.random.SeedSequence([self.config.seed, request.rollout]).generate_state(1)[0])
-        header = {"rollout": request.rollout, "step": request.step, "seed": seed, "prompts": prompts, "n": n, **vars(sampling)}
+        header = {
+            "rollout": request.rollout,
+            "step": request.step,
+            "seed": seed,
+            "prompts": prompts,
+            "n": n,
+            **vars(sampling),
+        }
         should_stop = (lambda: False) if background else self.should_stop
         visible = not background and self.console.is_terminal
-        progress = meter(self.console, t("rollout {rollout}", request.rollout), n * len(prompts), 0) if visible else nullcontext()
+        progress = (
+            meter(self.console, t("rollout {rollout}", request.rollout), n * len(prompts), 0)
+            if visible
+            else nullcontext()
+        )
         per_part = max(1, AT_ONCE * (1 if self.world.device.type == "cpu" else 4) // n)
         responses: list[list[Sample]] = []
         with Journal(request.path, json.loads(json.dumps(header)), replace=True) as journal, progress as bar:
@@ -179,7 +196,9 @@ class RolloutSampler:
                         bar.at(n * start + len(samples))
                 if len(samples) < n * len(part):
                     raise Interrupted
-                samples = [replace(sample, prompt=start + sample.prompt, number=sample.number % n) for sample in samples]
+                samples = [
+                    replace(sample, prompt=start + sample.prompt, number=sample.number % n) for sample in samples
+                ]
                 for sample in samples:
                     journal.add(_line(sample))
                 responses += _by_prompt(samples, n)
@@ -271,7 +290,11 @@ def _line(sample: Sample) -> dict[str, Any]:
 
 def _read_line(line: Mapping[str, Any]) -> Sample:
     """What `_line` wrote, here or in an earlier release: there the numbers are digits, and `drawn_logp` was once `drawn`."""
-    read = lambda values: np.array(values if isinstance(values, list) else np.frombuffer(base64.b64decode(values), "<f8"))
+    read = lambda values: np.array(
+        values if isinstance(values, list) else np.frombuffer(base64.b64decode(values), "<f8")
+    )
     arrays = read(line["logp"]), read(line["drawn_logp"] if "drawn_logp" in line else line["drawn"])
     dialogue = Dialogue(**line["dialogue"]) if line.get("dialogue") else None
-    return Sample(int(line["prompt"]), line["number"], tuple(line["ids"]), line["finish"], *arrays, line["text_end"], dialogue)
+    return Sample(
+        int(line["prompt"]), line["number"], tuple(line["ids"]), line["finish"], *arrays, line["text_end"], dialogue
+    )

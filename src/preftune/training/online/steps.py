@@ -70,7 +70,9 @@ class OnlineSteps:
 
     def steps(self, done: int) -> Iterator[tuple[int, Step]]:
         """Make a rollout with the policy as it is, take steps on it, and again, until the prompts are used up."""
-        self.phase.began = done - self.phase.made  # fewer, where a run that is trained for longer had left steps out at its end
+        self.phase.began = (
+            done - self.phase.made
+        )  # fewer, where a run that is trained for longer had left steps out at its end
         self.files.drop_after(self.phase.rollout, asynchronous=self.config.rollout.asynchronous)
         with _judge_errors_interrupt():
             while done < self.total and self.phase.cursor.epoch < self.config.epochs:
@@ -82,7 +84,9 @@ class OnlineSteps:
                 self._sample_next(rollout, len(groups))
                 for group in groups[self.phase.made :]:
                     index = self.phase.began + self.phase.made
-                    step = self.learner.step([rollout.records[i] for i in group], index, lambda: self.job.should_stop("step"))
+                    step = self.learner.step(
+                        [rollout.records[i] for i in group], index, lambda: self.job.should_stop("step")
+                    )
                     done = self._after(step, rollout, len(groups))
                     yield done, step
                     if self.phase.made == 0 or done >= self.total:  # the next rollout begins, or there is none
@@ -92,7 +96,9 @@ class OnlineSteps:
     def make_rollout(self) -> Rollout:
         """Sample responses to the next prompts, have them judged, and compute what each of their tokens is worth."""
         phase, settings, draw, clock = self.phase, self.config.method, Draw(self.order, self.phase.cursor), Clock()
-        self.scorer.begin(TrainerState(phase.began, self.total, phase.cursor.epoch + phase.cursor.taken / len(self.prompts)))
+        self.scorer.begin(
+            TrainerState(phase.began, self.total, phase.cursor.epoch + phase.cursor.taken / len(self.prompts))
+        )
         while prompts := draw.next_prompts():
             folder = self.files.folder(phase.rollout, draw.attempt)
             with clock("sampling"):
@@ -101,7 +107,9 @@ class OnlineSteps:
                 draw.add(prompts, self.scorer.judged(folder, [self.prompts[i] for i in prompts], samples))
         greedy = self._greedy(draw.prompts, clock) if self.policy_gradient.greedy else None
         with clock("judging"):
-            gold = self.scorer.gold_metrics(self.files.folder(phase.rollout), phase.rollout, [each.example for each in draw.judged])
+            gold = self.scorer.gold_metrics(
+                self.files.folder(phase.rollout), phase.rollout, [each.example for each in draw.judged]
+            )
         with clock("looking"):
             records = self._with_logprobs([each.record for each in draw.judged])
             tensors, metrics = self.scorer.tensors(records, greedy, phase.coefficients, phase.seen)
@@ -109,7 +117,9 @@ class OnlineSteps:
             compare_sampler = settings.old_logprobs != "rollout" and not self.sampler.sampling.differs
             metrics |= monitor.of_rollout(records, tensors, returns, compare_sampler=compare_sampler)
             records = self._with_advantages(records, tensors, advantages, returns)
-        metrics |= monitor.conversations([r.meta[DIALOGUE] for each in draw.judged for r in each.example.responses if DIALOGUE in r.meta])
+        metrics |= monitor.conversations(
+            [r.meta[DIALOGUE] for each in draw.judged for r in each.example.responses if DIALOGUE in r.meta]
+        )
         self.files.show(phase.rollout, draw.judged, self.config.keep_responses)
         records = [replace(record, images=None) for record in records]  # those of a rollout on disk have none
         return Rollout(records, self.scorer.logged() | metrics | gold | draw.metrics(clock.seconds), draw.taken)
@@ -123,27 +133,49 @@ class OnlineSteps:
         self.files = RolloutFiles(self.job.output / "rollouts", world)
         encoded = [self.tokenizer.encode_prompt(example.prompt, example.tools) for example in self.prompts]
         self.sampler = self.sampler_type(
-            self.config, self.learner.actor, self.tokenizer, self.prompts, encoded, self.job.console, should_stop, world, self.environment
-        )  # fmt: skip
+            self.config,
+            self.learner.actor,
+            self.tokenizer,
+            self.prompts,
+            encoded,
+            self.job.console,
+            should_stop,
+            world,
+            self.environment,
+        )
         self.scorer = Scorer(self.config, self.tokenizer, self.judges, should_stop, world)
         self.phase = Phase(coefficients=dict(self.learner.coefficients), moved=False, scores_differed=False)
 
     def _with_images(self, rollout: Rollout) -> Rollout:
         """The rollout with the images in its prompts."""
-        seen = {example.id: images for example, ids in zip(self.prompts, self.sampler.encoded, strict=True) if (images := images_of(ids))}
-        return replace(rollout, records=[replace(record, images=seen.get(record.id)) for record in rollout.records]) if seen else rollout
+        seen = {
+            example.id: images
+            for example, ids in zip(self.prompts, self.sampler.encoded, strict=True)
+            if (images := images_of(ids))
+        }
+        return (
+            replace(rollout, records=[replace(record, images=seen.get(record.id)) for record in rollout.records])
+            if seen
+            else rollout
+        )
 
     def _request(self, path: Path, prompts: Sequence[int], first: int = 0) -> RolloutRequest:
         """The responses to sample; `first` prompts of the rollout came before."""
-        return RolloutRequest(path, self.phase.rollout, self.phase.drawn, prompts, self.config.rollout.n, self.sampler.sampling, first)
+        return RolloutRequest(
+            path, self.phase.rollout, self.phase.drawn, prompts, self.config.rollout.n, self.sampler.sampling, first
+        )
 
     def _greedy(self, prompts: Sequence[int], clock: Clock) -> Greedy:
         """What the judge says of the greedy response to each prompt."""
         folder, sampling = self.files.folder(self.phase.rollout), replace(self.sampler.sampling, temperature=0.0)
         with clock("sampling"):
-            samples = self.sampler.sample(replace(self._request(folder / "greedy.jsonl", prompts), n=1, sampling=sampling))
+            samples = self.sampler.sample(
+                replace(self._request(folder / "greedy.jsonl", prompts), n=1, sampling=sampling)
+            )
         with clock("judging"):
-            examples = [self.scorer.record(self.prompts[i], responses) for i, responses in zip(prompts, samples, strict=True)]
+            examples = [
+                self.scorer.record(self.prompts[i], responses) for i, responses in zip(prompts, samples, strict=True)
+            ]
             scored = self.scorer.ask(folder / "scores-greedy.jsonl", examples, self.judges.judge)
         finished = torch.tensor([[responses[0].finish == "stop"] for responses in samples])
         lengths = torch.tensor([longest_turns(as_tree((), responses)) for responses in samples])
@@ -169,12 +201,16 @@ class OnlineSteps:
             return {name: numbers for name, numbers in values.items() if numbers is not None}
 
         first_pass = groups[: -(-len(records) // self.config.prompts_per_step)]
-        known = learner.measured(records, first_pass, measure, temperature=learner.temperature, should_stop=self.sampler.should_stop)
+        known = learner.measured(
+            records, first_pass, measure, temperature=learner.temperature, should_stop=self.sampler.should_stop
+        )
         failpoint("rollout.known")
         if wanted != "rollout":
             return known
         return [
-            replace(record, token_values={**record.token_values, "old_logprobs": record.token_values["sampler_logprobs"]})
+            replace(
+                record, token_values={**record.token_values, "old_logprobs": record.token_values["sampler_logprobs"]}
+            )
             for record in known
         ]
 
@@ -204,7 +240,9 @@ class OnlineSteps:
             }
             for record in rollout.records
         ]
-        moment = Moment(self.phase.began, self.total, self.learner.model, job.output, job.world.first, dict(rollout.metrics), rows)
+        moment = Moment(
+            self.phase.began, self.total, self.learner.model, job.output, job.world.first, dict(rollout.metrics), rows
+        )
         rollout.metrics.update(job.tell("after_rollout", moment))
 
     # --- between the steps --------------------------------------------------------------------------------------------------------
@@ -238,7 +276,9 @@ class OnlineSteps:
         done, number = min(phase.began + steps, self.total), phase.rollout
         if isinstance(self.learner.reference, MovingReference):  # its update may be due in the steps that are left out
             self.learner.reference.follow(phase.began + phase.made, done)
-        if phase.next_rollout(self.config, rollout.metrics, step, sum(len(record.responses) for record in rollout.records), done):
+        if phase.next_rollout(
+            self.config, rollout.metrics, step, sum(len(record.responses) for record in rollout.records), done
+        ):
             if self.job.world.first:
                 content = {"rollout": number, "step": done, "said": to_json(phase.alarm or "")}
                 replace_file(self.job.output / ALARM_FILE, json.dumps(content).encode())
@@ -262,7 +302,9 @@ class OnlineSteps:
         words += [t("{n:.0f} tokens", figures["response_tokens"]), t("{share:.0%} finished", figures["finished"])]
         words += [t("{n:.0f} tokens/s", figures["sampled_tokens_per_second"])]
         if not self.job.console.is_terminal:
-            self.job.console.print(t("rollout {n}: {figures}", self.phase.rollout, listed(words)), soft_wrap=True, highlight=False)
+            self.job.console.print(
+                t("rollout {n}: {figures}", self.phase.rollout, listed(words)), soft_wrap=True, highlight=False
+            )
 
     def _tidy(self) -> None:
         """Remove the files of rollouts that no checkpoint needs."""
@@ -306,7 +348,9 @@ class OnlineSteps:
             return {}
         with _judge_errors_interrupt():
             should_stop = lambda: self.job.should_stop("evaluation")
-            metrics = evaluate(self.learner, self.sampler, self.scorer, self.held_out, done, should_stop, self.more_metrics)
+            metrics = evaluate(
+                self.learner, self.sampler, self.scorer, self.held_out, done, should_stop, self.more_metrics
+            )
         judges = ("score",) if self.judges.gold is None else ("score", "gold")
         unknown = dict.fromkeys(f"{judge}{end}" for judge in judges for end in ("", "_low", "_high"))
         return {**unknown, **metrics, "records": len(self.held_out)}

@@ -87,9 +87,14 @@ class Sight:
             return _filled(self.config.note, values) if len(values) == len(self.config.notes) else None
         return "\n".join(_filled(NOTES.get(name, f"{name}: {{{name}}}"), values) for name in values)
 
-    def prompt(self, example: Example, tokenizer: ChatTokenizer, better: str | None = None) -> str | Sequence[Message] | None:
+    def prompt(
+        self, example: Example, tokenizer: ChatTokenizer, better: str | None = None
+    ) -> str | Sequence[Message] | None:
         """The prompt as the teacher reads it; None where there is nothing that it could see."""
-        note, guideline = self.note(example, better), self.guideline or (seen(example, SYSTEM) if SYSTEM in self.config.sees else None)
+        note, guideline = (
+            self.note(example, better),
+            self.guideline or (seen(example, SYSTEM) if SYSTEM in self.config.sees else None),
+        )
         if (self.config.sees or self.guideline) and not (note or guideline):
             return None
         turns = tokenizer.as_turns(example.prompt)
@@ -110,7 +115,11 @@ class Sight:
         if prompt is None:
             return t("they have no {columns}", " or ".join(self.config.sees))
         ids = np.asarray(teacher.tokenizer.encode_prompt(prompt, example.tools), dtype=np.int64)
-        return ids if len(ids) + longest <= teacher.window else "with what the teacher sees they are longer than it can read"
+        return (
+            ids
+            if len(ids) + longest <= teacher.window
+            else "with what the teacher sees they are longer than it can read"
+        )
 
 
 def seen(example: Example, name: str, better: str | None = None) -> str | None:
@@ -171,7 +180,9 @@ class LocalTeacher:
             top = top_tokens(predicted, k, vocabulary)
             return {**told, "teacher_ids": top.ids, "teacher_top": top.logprobs}
 
-        return self.learner.measured(records, [range(len(records))], measure, temperature=temperature, should_stop=self.should_stop)
+        return self.learner.measured(
+            records, [range(len(records))], measure, temperature=temperature, should_stop=self.should_stop
+        )
 
 
 @dataclass
@@ -193,12 +204,16 @@ class ServedTeacher:
         self.service.ready()
         ours, theirs = self.tokenizer.encode_text(PROBE), self.service.tokens_of(PROBE)
         if ours[-len(theirs) :] != theirs:
-            raise UserError(OTHER_VOCABULARY, where=self.service.where, fix="Serve a model of the same family as the student.")
+            raise UserError(
+                OTHER_VOCABULARY, where=self.service.where, fix="Serve a model of the same family as the student."
+            )
         exchange = [{"role": "user", "content": PROBE}, {"role": "assistant", "content": PROBE}]
         if self.tokenizer.has_template and self.tokenizer.turn_end not in self.service.tokens_of(exchange):
             what = "the teacher ends its turns with another token than the student, so it would find the end of every answer unlikely"
             raise UserError(
-                what, where=self.service.where, fix="Serve a model with the student's chat template, or load it: teacher.model=PATH"
+                what,
+                where=self.service.where,
+                fix="Serve a model with the student's chat template, or load it: teacher.model=PATH",
             )
 
     def require_top(self, k: int) -> None:
@@ -216,10 +231,16 @@ class ServedTeacher:
 
     def _asked(self, records: Sequence[TokenizedRecord], k: int) -> list[TokenizedRecord]:
         prompts = [record.prompt if record.teacher_prompt is None else record.teacher_prompt for record in records]
-        jobs = [(prompt.tolist(), ids.tolist()) for prompt, record in zip(prompts, records, strict=True) for ids in record.responses]
+        jobs = [
+            (prompt.tolist(), ids.tolist())
+            for prompt, record in zip(prompts, records, strict=True)
+            for ids in record.responses
+        ]
         answers = []
         with ThreadPoolExecutor(self.service.config.parallel, thread_name_prefix="teacher") as threads:
-            for answer in threads.map(lambda job: None if self.should_stop() else self.service.top(job[0], job[1], k), jobs):
+            for answer in threads.map(
+                lambda job: None if self.should_stop() else self.service.top(job[0], job[1], k), jobs
+            ):
                 if answer is None:
                     raise Interrupted
                 answers.append(answer)
@@ -229,7 +250,9 @@ class ServedTeacher:
             number += len(record.responses)
             masks: Sequence[Any] = record.loss_mask or [slice(None)] * len(mine)
             names = ("teacher_logprobs", "teacher_ids", "teacher_top") if k else ("teacher_logprobs",)
-            values = {name: tuple(one[n][mask] for one, mask in zip(mine, masks, strict=True)) for n, name in enumerate(names)}
+            values = {
+                name: tuple(one[n][mask] for one, mask in zip(mine, masks, strict=True)) for n, name in enumerate(names)
+            }
             told.append(replace(record, token_values={**record.token_values, **values}))
         return told
 

@@ -45,8 +45,15 @@ class RoundsRun(PreparedRun):
         if self.tokenizer.keeps_plain_prompts and not (
             begun and begun.rules == 1
         ):  # also where the selected responses alone would not say so
-            self.config = config = config.model_copy(update={"data": config.data.model_copy(update={"template": "none"})})
-        require_room([*self.prompts, *self.held_out], self.tokenizer, config.max_length, window_of(self.source, config.rollout.engine))
+            self.config = config = config.model_copy(
+                update={"data": config.data.model_copy(update={"template": "none"})}
+            )
+        require_room(
+            [*self.prompts, *self.held_out],
+            self.tokenizer,
+            config.max_length,
+            window_of(self.source, config.rollout.engine),
+        )
         self.compute = compute_dtype(config.precision, world.device)
         self.judge = working_judge(config, self.compute, world.device, [*self.prompts, *self.held_out])
         self.notices = [*notices, *self.judge.notices]
@@ -61,7 +68,9 @@ class RoundsRun(PreparedRun):
         yield Line("prompts", True, t("{n} to train on, {held_out} held out", len(self.prompts), len(self.held_out)))
         yield Line("judge", True, "answers for a response to the first prompt")
         policy = open_policy(self.source, compute=self.compute, device=self.device)
-        yield Line("packed = padded", True, listed(policy.backbone.notices, " ") or "hidden states of both layouts agree")
+        yield Line(
+            "packed = padded", True, listed(policy.backbone.notices, " ") or "hidden states of both layouts agree"
+        )
 
     def train(self, job: Job) -> None:
         """All rounds; the model of the last one is the final model."""
@@ -101,7 +110,9 @@ def require_room(prompts: Sequence[Example], tokenizer: ChatTokenizer, max_lengt
             raise UserError(what, where=example.where, fix="Raise it, or leave the prompt out.")
 
 
-def working_judge(config: RoundsConfig, compute: torch.dtype, device: torch.device, prompts: Sequence[Example]) -> Opened:
+def working_judge(
+    config: RoundsConfig, compute: torch.dtype, device: torch.device, prompts: Sequence[Example]
+) -> Opened:
     """The judge, which has checked all `prompts` and scored a response to the first."""
     sizes = {"max_length": config.max_length, "tokens_per_microbatch": config.tokens_per_microbatch}
     judge = open_judge(config.judge, compute=compute, device=device, **sizes, any_length=True)

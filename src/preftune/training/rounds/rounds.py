@@ -53,7 +53,7 @@ from preftune.training.rounds.scores import (
     score_words,
     scores_of,
     sentence,
-)  # fmt: skip
+)
 
 FACTS = "facts.json"
 """Figures of a finished round or evaluation."""
@@ -89,7 +89,9 @@ class Rounds:
                 facts = self._evaluate(number)
                 evaluations.append(facts["scores"])
                 self._log(number, "eval", facts)
-                self.job.console.print(t("Held out, after {number} rounds: {figures}", number, score_words(facts)), soft_wrap=True)
+                self.job.console.print(
+                    t("Held out, after {number} rounds: {figures}", number, score_words(facts)), soft_wrap=True
+                )
         self._compare_server()
         self._write_responses()
         return change(evaluations[0], evaluations[-1]) if evaluations else {}
@@ -98,9 +100,14 @@ class Rounds:
         """Show in the report what the first and the last model answered to some held-out prompts."""
         if not self.world.first or not self.held_out or not self.config.show_responses:
             return
-        sides = (list(formats.read(self.folder("evaluation", number) / "samples.jsonl").examples) for number in (0, self.config.rounds))
+        sides = (
+            list(formats.read(self.folder("evaluation", number) / "samples.jsonl").examples)
+            for number in (0, self.config.rounds)
+        )
         before, after = (examples[: self.config.show_responses] for examples in sides)
-        texts = {when: [e.responses[0].text for e in examples] for when, examples in (("before", before), ("after", after))}
+        texts = {
+            when: [e.responses[0].text for e in examples] for when, examples in (("before", before), ("after", after))
+        }
         write_responses(self.job.output, before, texts, held_out=True)
 
     def folder(self, kind: str, number: int) -> Path:
@@ -121,9 +128,14 @@ class Rounds:
             return _read(folder / FACTS)
         start = time.monotonic()
         prompts, title = self._prompts(number), t("Round {number} of {rounds}", number, config.rounds)
-        console.print(t("{title}: {n} responses to each of {prompts} prompts.", title, config.rollout.n, len(prompts)), soft_wrap=True)
+        console.print(
+            t("{title}: {n} responses to each of {prompts} prompts.", title, config.rollout.n, len(prompts)),
+            soft_wrap=True,
+        )
         seed = int(np.random.SeedSequence([config.seed, number]).generate_state(1)[0])
-        sampled = self._sample(folder / "samples.jsonl", number - 1, prompts, config.rollout.n, self._sampling(number), seed)
+        sampled = self._sample(
+            folder / "samples.jsonl", number - 1, prompts, config.rollout.n, self._sampling(number), seed
+        )
         scored = self._penalise(folder / PENALISED, self._score(folder / "scored.jsonl", sampled), number)
         facts = self._select(folder / "selected.jsonl", scored, number)
         console.print(f"{title}: {sentence(facts)}", soft_wrap=True)
@@ -146,13 +158,17 @@ class Rounds:
             return _read(folder / FACTS)
         start = time.monotonic()
         sampling = replace(self._sampling(number), temperature=rollout.eval_temperature)
-        sampled = self._sample(folder / "samples.jsonl", number, self.held_out, rollout.eval_n, sampling, self.config.seed)
+        sampled = self._sample(
+            folder / "samples.jsonl", number, self.held_out, rollout.eval_n, sampling, self.config.seed
+        )
         facts = evaluated(self._score(folder / "scored.jsonl", sampled))
         facts |= {"seconds": round(time.monotonic() - start, 3), "peak_memory": peak_memory()}
         self.write(folder / FACTS, facts)
         return facts
 
-    def _sample(self, output: Path, rounds: int, examples: Sequence[Example], n: int, sampling: Sampling, seed: int) -> list[Example]:
+    def _sample(
+        self, output: Path, rounds: int, examples: Sequence[Example], n: int, sampling: Sampling, seed: int
+    ) -> list[Example]:
         """Responses of the model after `rounds` rounds, as records."""
         if self.world.share(output.exists()):
             return list(formats.read(output).examples)
@@ -165,9 +181,18 @@ class Rounds:
             key = formats.prompt_key(example)
             draws[example.id], seen[key] = n * seen[key], seen[key] + 1
         sample = lambda file, part: sample_to_file(
-            file, part, n, sampling, seed, facts=facts, source=source.name, draws=draws,
-            open_sampler=lambda: self._responder_of(model).open(), console=self.job.console, stop=self.job.stop,
-        )  # fmt: skip
+            file,
+            part,
+            n,
+            sampling,
+            seed,
+            facts=facts,
+            source=source.name,
+            draws=draws,
+            open_sampler=lambda: self._responder_of(model).open(),
+            console=self.job.console,
+            stop=self.job.stop,
+        )
         sampled = self._spread(output, examples, sample, alone=self.config.rollout.engine is EngineName.vllm)
         self._phase_done("sampled")
         return sampled
@@ -189,12 +214,20 @@ class Rounds:
         return scored_records
 
     def _spread(
-        self, output: Path, examples: Sequence[Example], make: Callable[[Path, Sequence[Example]], list[Example]], *, alone: bool = False
+        self,
+        output: Path,
+        examples: Sequence[Example],
+        make: Callable[[Path, Sequence[Example]], list[Example]],
+        *,
+        alone: bool = False,
     ) -> list[Example]:
         """The records that `make(file, examples)` writes and returns: each process makes its part, or the first one `alone` makes all."""
         if self.world.size == 1:
             return make(output, examples)
-        own, file = (examples if self.world.first else []) if alone else self.world.part(examples), self.world.own_file(output)
+        own, file = (
+            (examples if self.world.first else []) if alone else self.world.part(examples),
+            self.world.own_file(output),
+        )
         finished = lambda: list(formats.read(file).examples) if file.exists() else make(file, own)
         made = [example for part in self.world.gather_results(lambda: finished() if own else []) for example in part]
         if self.world.first:
@@ -217,7 +250,8 @@ class Rounds:
             tokenizer = self._responder_of(model).tokenizer
             sides = (lambda: self._responder_of(model).policy), (lambda: self._responder_of(reference).policy)
             ratios = self.world.spread(
-                scored, lambda part: log_ratios(part, *sides, tokenizer, config.max_length, config.tokens_per_microbatch)
+                scored,
+                lambda part: log_ratios(part, *sides, tokenizer, config.max_length, config.tokens_per_microbatch),
             )
         records = penalised(scored, ratios, beta)
         if self.world.first:
@@ -271,7 +305,12 @@ class Rounds:
         name, config = training_config(self.config, base, folder / "selected.jsonl", folder / "train")
         train(name, config, self.job.console)
         steps = [row for row in read_metrics(folder / "train" / "metrics.jsonl") if row["kind"] == "train"]
-        return {"steps": len(steps), "loss": steps[-1]["loss"], "tokens": sum(row["tokens"] for row in steps), **self._agreement}
+        return {
+            "steps": len(steps),
+            "loss": steps[-1]["loss"],
+            "tokens": sum(row["tokens"] for row in steps),
+            **self._agreement,
+        }
 
     # --- what they need ---------------------------------------------------------------------------------------------------------
 
@@ -290,10 +329,17 @@ class Rounds:
             gc.collect()
             rollout = self.config.rollout
             self._responder = Responder(
-                model, compute=self.compute, device=self.job.world.device, cache_gb=rollout.cache_gb, console=self.job.console,
-                chat_template=self.config.chat_template, plain_prompts=self.config.data.template, system=self.config.data.system,
-                vllm=rollout.vllm if rollout.engine is EngineName.vllm else None, reload=True,
-            )  # fmt: skip
+                model,
+                compute=self.compute,
+                device=self.job.world.device,
+                cache_gb=rollout.cache_gb,
+                console=self.job.console,
+                chat_template=self.config.chat_template,
+                plain_prompts=self.config.data.template,
+                system=self.config.data.system,
+                vllm=rollout.vllm if rollout.engine is EngineName.vllm else None,
+                reload=True,
+            )
         return self._responder
 
     def _compare_server(self) -> None:

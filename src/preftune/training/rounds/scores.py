@@ -52,7 +52,9 @@ def log_ratios(
         )
         usable = [n for n, response in enumerate(example.responses) if fits(response)]
         if usable:
-            record = tokenizer.encode(replace(example, responses=tuple(example.responses[n] for n in usable), comparisons=()), max_length)
+            record = tokenizer.encode(
+                replace(example, responses=tuple(example.responses[n] for n in usable), comparisons=()), max_length
+            )
             assert isinstance(record, TokenizedRecord)
             records.append(record)
             places.append((at, usable))
@@ -74,7 +76,12 @@ def penalised(examples: Sequence[Example], ratios: Sequence[np.ndarray], beta: f
         return replace(response, score=own - beta * ratio, meta={**response.meta, JUDGED: own, DIVERGENCE: ratio})
 
     return [
-        replace(example, responses=tuple(one(response, float(ratio)) for response, ratio in zip(example.responses, row, strict=True)))
+        replace(
+            example,
+            responses=tuple(
+                one(response, float(ratio)) for response, ratio in zip(example.responses, row, strict=True)
+            ),
+        )
         for example, row in zip(examples, ratios, strict=True)
     ]
 
@@ -102,7 +109,9 @@ def merged(examples: Sequence[Example]) -> list[Example]:
     by_id: dict[str, Example] = {}
     for example in examples:
         earlier = by_id.get(example.id)
-        by_id[example.id] = example if earlier is None else replace(earlier, responses=(*earlier.responses, *example.responses))
+        by_id[example.id] = (
+            example if earlier is None else replace(earlier, responses=(*earlier.responses, *example.responses))
+        )
     return list(by_id.values())
 
 
@@ -127,12 +136,27 @@ def sentence(facts: dict[str, Any]) -> str:
     without += t(", {share:.0%} could not be scored", facts["unscorable"]) if facts["unscorable"] else ""
     scores = t("mean score {before:.3f} before, {after:.3f} after", facts["score_sampled"], facts["score_selected"])
     curve = in_words(facts["best_of_n"])
-    return t("{n} of {all} responses are kept ({share:.0%}){without}; {scores}; {curve}", kept, total, kept / total, without, scores, curve)
+    return t(
+        "{n} of {all} responses are kept ({share:.0%}){without}; {scores}; {curve}",
+        kept,
+        total,
+        kept / total,
+        without,
+        scores,
+        curve,
+    )
 
 
 def score_words(facts: dict[str, Any]) -> str:
     """An evaluation as text."""
     scored = t("no response could be scored")
     if "score" in facts:
-        scored = t("score {score:.3f} ({low:.3f} to {high:.3f})", facts["score"], facts["score_low"], facts["score_high"])
-    return t("{scored}, {n:.0f} tokens a response, {share:.0%} of them finished", scored, facts["response_tokens"], facts["finished"])
+        scored = t(
+            "score {score:.3f} ({low:.3f} to {high:.3f})", facts["score"], facts["score_low"], facts["score_high"]
+        )
+    return t(
+        "{scored}, {n:.0f} tokens a response, {share:.0%} of them finished",
+        scored,
+        facts["response_tokens"],
+        facts["finished"],
+    )
