@@ -1,1 +1,1 @@
-"""Online reinforcement learning: a policy samples, a judge scores, the policy learns from its own responses."""
+"""Online reinforcement learning (PPO, GRPO and others): the policy learns from its own responses, scored by a judge."""

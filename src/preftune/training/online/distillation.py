@@ -1,4 +1,4 @@
-"""Distillation in the loop of all online methods: a rollout's responses are read by a teacher before its steps, or in them."""
+"""On-policy knowledge distillation in the online loop: a teacher reads the rollout before or during its steps."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from preftune.models.policy import LanguageModel
 from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
 from preftune.sampling.agreement import response_logps
-from preftune.sampling.samples import Sample
+from preftune.sampling.samples import Finish, Sample
 from preftune.sampling.service import Service
 from preftune.statistics import paired_difference_ci
 from preftune.training.figures import about_hint
@@ -48,15 +48,15 @@ from preftune.training.online.teacher import (
     Teacher,
     seen,
 )
-from preftune.training.setup import window_of
+from preftune.training.setup import abbreviate_list, window_of
 from preftune.training.sharding import is_sharded
 
 ITSELF = ""
-"""The name of a teacher that is the only one."""
+"""The name of the teacher if there is only one."""
 
 
 class DistillationRun(OnlineRun):
-    """Prompts, teachers and settings are checked before the models are loaded."""
+    """A distillation run. Prompts, teachers and settings are validated before the models are loaded."""
 
     config: DistillationConfig
 
@@ -67,35 +67,41 @@ class DistillationRun(OnlineRun):
             fix = "Set shard=none, or train LoRA adapters."
             what = "distillation reads the whole output layer of the model, and here each process holds a part of it"
             raise UserError(what, where="shard", fix=fix)
-        hashes = {"teacher.system": digest(self.sight.guideline)} if config.teacher.system else {}
+        hashes = {}
+        if config.teacher.system:
+            hashes = {"teacher.system": digest(self.sight.guideline)}
         for teacher in self.teachers.values():
             if isinstance(teacher, LocalTeacher):
                 teacher.open(self.learner, self.compute)
-                hashes |= {f"teacher {teacher.source.name}": load.fingerprint(teacher.source)} if teacher.source else {}
+                if teacher.source:
+                    hashes[f"teacher {teacher.source.name}"] = load.fingerprint(teacher.source)
         self.hashes = {**self.hashes, **hashes}
 
     def choose_prompts(self) -> list[str]:
-        """Find the teachers, and keep the prompts for which they have something to see. Raises UserError for another vocabulary."""
-        config, teacher = self.config, self.config.teacher
+        """Locate the teachers and keep the prompts that they can teach. Raises UserError for another vocabulary."""
+        config = self.config
+        teacher = config.teacher
         self.sight = Sight.of(teacher)
         names: dict[str, str | None] = {**teacher.models} or {ITSELF: teacher.model}
         self.teachers = {name: self._find(model) for name, model in names.items()}
-        for one in self.teachers.values() if self.sight.has_system_turn else ():
-            one.tokenizer.join_system()
-        self.prompts, self.held_out = (
-            list(map(self.sight.left_to_student, each)) for each in (self.prompts, self.held_out)
-        )
+        if self.sight.has_system_turn:
+            for model_teacher in self.teachers.values():
+                model_teacher.tokenizer.join_system()
+        self.prompts = list(map(self.sight.left_to_student, self.prompts))
+        self.held_out = list(map(self.sight.left_to_student, self.held_out))
         if config.reads_responses:
             self.prompts = [replace(example, id=f"{example.id}-{n}") for n, example in enumerate(self.prompts)]
-        usable, reasons = list[Example](), dict[str, list[str]]()
+        usable: list[Example] = []
+        reasons: dict[str, list[str]] = {}
         for example in self.prompts:
             if why := self._unusable(example):
                 reasons.setdefault(why, []).append(example.where)
             else:
                 usable.append(example)
         line = "{n:,} of {all:,} prompts are left out: {why}: {places}."
-        places = lambda where: ", ".join(where[:3]) + " ..." * (len(where) > 3)
-        lines = [t(line, len(where), len(self.prompts), t(why), places(where)) for why, where in reasons.items()]
+        lines = [
+            t(line, len(where), len(self.prompts), t(why), abbreviate_list(where)) for why, where in reasons.items()
+        ]
         if not usable:
             raise UserError(
                 lines[0],
@@ -107,7 +113,7 @@ class DistillationRun(OnlineRun):
         return lines
 
     def _require_same_images(self) -> None:
-        """Raise UserError for a teacher that reads the images of the prompts otherwise than the student."""
+        """Raise UserError if a teacher preprocesses the prompts' images differently than the student."""
         encoded = (self.tokenizer.encode_prompt(example.prompt, example.tools) for example in self.prompts)
         first = next(filter(None, map(images_of, encoded)), None)
         if first is None:
@@ -120,14 +126,12 @@ class DistillationRun(OnlineRun):
             reader = teacher.tokenizer.images
             theirs = replace(first, reader=reader).tensors() if reader else {}
             if ours.keys() != theirs.keys() or not all(torch.equal(ours[name], theirs[name]) for name in ours):
-                what, where = (
-                    "the teacher reads images otherwise than the student",
-                    teacher.source.name if teacher.source else "teacher",
-                )
+                what = "the teacher reads images otherwise than the student"
+                where = teacher.source.name if teacher.source else "teacher"
                 raise UserError(what, where=where, fix="Take a teacher of the same family.")
 
     def _find(self, model: str | None) -> Teacher:
-        """A teacher, whose weights are not loaded yet. Raises UserError for one with another vocabulary."""
+        """Create a teacher without loading its weights. Raises UserError if it has another vocabulary."""
         if model is not None and "://" in model:
             service = Service(self.config.teacher.server(model), model, "", "", 0, lambda line: None)
             served = ServedTeacher(self.tokenizer, service, self.world)
@@ -135,11 +139,15 @@ class DistillationRun(OnlineRun):
             if self.config.method.compare == "top":
                 served.require_top(self.config.method.top_k)
             return served
-        source, tokenizer = None, self.tokenizer
+        source = None
+        tokenizer = self.tokenizer
         if model is not None:
             source = load.locate(model)
             if not load.same_tokens(source, self.tokenizer):
-                fix = "Take a teacher of the same family, or train on its answers: preftune sample, then preftune train sft."
+                fix = (
+                    "Take a teacher of the same family, or train on its answers: "
+                    "preftune sample, then preftune train sft."
+                )
                 raise UserError(OTHER_VOCABULARY, where=source.name, fix=fix)
             tokenizer = load.load_tokenizer(source)
         ends = self.tokenizer.turn_end, tokenizer.turn_end
@@ -147,24 +155,26 @@ class DistillationRun(OnlineRun):
         return LocalTeacher(source, tokenizer, window, None if ends[0] == ends[1] else ends)
 
     def _unusable(self, example: Example) -> str:
-        """Why a prompt is left out; empty if it is not."""
-        config, teacher = self.config, self.config.teacher
+        """Return why a prompt is dropped, or an empty string if it is usable."""
+        config = self.config
         if config.reads_responses and not example.responses:
             return "they have no response"
-        mine = self.teachers.get(self.teacher_of(example))
-        if mine is None:
-            return t("`{column}` names no teacher of `teacher.models`", teacher.column)
-        if BETTER in teacher.sees:  # known later
+        teacher = self.teachers.get(self.teacher_of(example))
+        if teacher is None:
+            return t("`{column}` names no teacher of `teacher.models`", config.teacher.column)
+        if BETTER in config.teacher.sees:  # known only after the responses are scored
             return ""
-        ids = self.sight.read(example, mine, config.rollout.max_new_tokens)
+        ids = self.sight.read(example, teacher, config.rollout.max_new_tokens)
         return ids if isinstance(ids, str) else ""
 
     def teacher_of(self, example: Example) -> str:
-        """The name of the record's teacher."""
-        return (seen(example, self.config.teacher.column) or "") if self.config.teacher.models else ITSELF
+        """Return the name of the record's teacher."""
+        if not self.config.teacher.models:
+            return ITSELF
+        return seen(example, self.config.teacher.column) or ""
 
     def steps(self, job: Job) -> DistillationSteps:
-        """Where the training loop takes its steps from."""
+        """Create the step source for the training loop."""
         return DistillationSteps(
             job,
             self.config,
@@ -181,7 +191,7 @@ class DistillationRun(OnlineRun):
 
 
 def require_teacher(config: DistillationConfig) -> None:
-    """Raise UserError where nobody could teach anything."""
+    """Raise UserError if the teacher equals the student, or if a judge has too few responses to compare."""
     teacher = config.teacher
     if config.teaches_itself and not (teacher.sees or teacher.system) and config.reference in (None, config.model):
         fix = "Set teacher.model, or what the model itself may read: teacher.system, teacher.sees."
@@ -193,7 +203,7 @@ def require_teacher(config: DistillationConfig) -> None:
 
 @dataclass
 class DistillationSteps(OnlineSteps):
-    """The steps of a run with a teacher."""
+    """The step source of a distillation run."""
 
     config: DistillationConfig
     run: DistillationRun = field(kw_only=True)
@@ -204,57 +214,65 @@ class DistillationSteps(OnlineSteps):
         for teacher in self.run.teachers.values():
             teacher.should_stop = self.sampler.should_stop
         if self.config.method.compare != "token":
-            self.learner.teaching = self._teaching
+            self.learner.teaching = self._predict_targets
 
     def make_rollout(self) -> Rollout:
-        """As of every online method. Without a judge there are no scores to report."""
+        """Collect a rollout as every online method does. Without a judge, no scores are reported."""
         sees = self.config.teacher.sees
-        reads = sees or self.config.teacher.system
-        gain = self.hint_gain() if reads and BETTER not in sees and self.phase.rollout == 1 else {}
+        has_hint = sees or self.config.teacher.system
+        gain = {}
+        if has_hint and BETTER not in sees and self.phase.rollout == 1:
+            gain = self.hint_gain()
         rollout = super().make_rollout()
-        if reads:
+        if has_hint:
             texts = [self.tokenizer.decode(ids.tolist()) for ids in written(rollout.records)]
             rollout.metrics.update(gain, presumes=float(np.mean([PRESUMED.search(text) is not None for text in texts])))
         return replace(rollout, metrics=self._without_scores(rollout.metrics))
 
     def hint_gain(self) -> dict[str, float]:
-        """By how many nats what the teacher reads moves it from the worse to the better answers in the data; says so to the user.
+        """Measure and print by how many nats the hint moves the teacher towards the data's preferred answers.
 
-        A teacher that is no better for it has nothing to teach. Answers that stand in what it reads are left out: they show nothing.
+        A teacher that gains nothing from its hint has nothing to teach. Answers that appear in the hint are skipped,
+        since they would prove nothing.
         """
-        examples, records = list[Example](), list[TokenizedRecord]()
+        examples: list[Example] = []
+        records: list[TokenizedRecord] = []
         for number, example in enumerate(judged(self.config.data)):
             example = replace(self.run.sight.left_to_student(example), id=f"tried-{number}")
-            record, note = self.tokenizer.encode(example, self.config.max_length), self.run.sight.note(example) or ""
+            record = self.tokenizer.encode(example, self.config.max_length)
+            note = self.run.sight.note(example) or ""
             if isinstance(record, str) or any(response.text.strip() in note for response in example.responses):
                 continue
             self.examples[example.id] = example
-            if (shown := self._shown(record)) is not None and shown.teacher_prompt is not None:
+            hinted = self._with_teacher_prompt(record)
+            if hinted is not None and hinted.teacher_prompt is not None:
                 examples.append(example)
-                records.append(shown)
+                records.append(hinted)
             if len(records) == MOST:
                 break
         metrics = dict[str, float]()
         if len(records) >= FEWEST:
-            with_hint, without = (
-                [first.sum() - second.sum() for first, second in map(_told, self._asked(some, 0, temperature=1.0))]
-                for some in (records, [replace(record, teacher_prompt=None) for record in records])
-            )
-            gain = paired_difference_ci(with_hint, without, list(map(prompt_key, examples)))
+            with_hint = self._teacher_margins(records)
+            without_hint = self._teacher_margins(_without_teacher_prompts(records))
+            gain = paired_difference_ci(with_hint, without_hint, list(map(prompt_key, examples)))
             metrics = {
                 "hint_gain": gain.value,
                 "hint_gain_low": gain.low,
                 "hint_gain_high": gain.high,
                 "hint_gain_pairs": float(gain.n),
             }
-        better, line = about_hint(metrics)
-        self.job.console.print(
-            line, style="" if better or not metrics else "bold yellow", soft_wrap=True, markup=False, highlight=False
-        )
+        helps, line = about_hint(metrics)
+        style = "bold yellow" if metrics and not helps else ""
+        self.job.console.print(line, style=style, soft_wrap=True, markup=False, highlight=False)
         return metrics
 
+    def _teacher_margins(self, pairs: Sequence[TokenizedRecord]) -> list[float]:
+        """Return the teacher's log-probability of each pair's first response minus that of its second."""
+        scored = self._query_teachers(pairs, 0, temperature=1.0)
+        return [first.sum() - second.sum() for first, second in map(_told, scored)]
+
     def evaluate(self, done: int) -> dict[str, float | None]:
-        """As of every online method."""
+        """Evaluate as every online method does. Without a judge, no scores are reported."""
         return self._without_scores(super().evaluate(done))
 
     def _without_scores(self, metrics: Mapping[str, Any]) -> dict[str, Any]:
@@ -262,82 +280,92 @@ class DistillationSteps(OnlineSteps):
         return {name: value for name, value in metrics.items() if self.config.judged or name not in scores}
 
     def more_metrics(self, records: Sequence[TokenizedRecord]) -> dict[str, float]:
-        """How much less likely the teacher finds the responses to held-out prompts than the student does, in nats a token."""
+        """Return the student's minus the teacher's log-probability of the held-out responses, in nats per token."""
         if BETTER in self.config.teacher.sees:
             return {}
-        records = [record for record in map(self._shown, records) if record is not None]
+        records = [record for record in map(self._with_teacher_prompt, records) if record is not None]
         if not records:
             return {}
-        read = self._asked(records, 0, temperature=1.0)
-        gaps = [
-            own - told
-            for record in read
-            for own, told in zip(record.token_values["policy"], record.token_values["teacher_logprobs"], strict=True)
-        ]
+        gaps = []
+        for record in self._query_teachers(records, 0, temperature=1.0):
+            for student, teacher in zip(record.token_values["policy"], _told(record), strict=True):
+                gaps.append(student - teacher)
         return {"teacher_gap": float(np.concatenate(gaps).mean())}
 
-    # --- what the teacher reads and says -----------------------------------------------------------------------------------------
+    # --- the teacher's prompts and predictions ---
 
-    def _shown(self, record: TokenizedRecord) -> TokenizedRecord | None:
-        """The record with what its teacher reads; None where it has nothing to see."""
-        example, better = self.examples[record.id], None
+    def _with_teacher_prompt(self, record: TokenizedRecord) -> TokenizedRecord | None:
+        """Return the record with its teacher's prompt, or None if the teacher has no hint for it."""
+        example = self.examples[record.id]
+        better = None
         if BETTER in self.config.teacher.sees:
             if not np.nanmax(record.scores, initial=-math.inf) > np.nanmin(record.scores, initial=math.inf):
                 return None
             better = self.tokenizer.decode(record.responses[int(np.nanargmax(record.scores))].tolist()).strip()
         teacher = self.run.teachers.get(self.run.teacher_of(example))
-        ids = "" if teacher is None else self.run.sight.read(example, teacher, max(map(len, record.responses)), better)
+        if teacher is None:
+            return None
+        ids = self.run.sight.read(example, teacher, max(map(len, record.responses)), better)
         if isinstance(ids, str):
             return None
-        return record if np.array_equal(ids, record.prompt) else replace(record, teacher_prompt=ids)
+        if np.array_equal(ids, record.prompt):
+            return record
+        return replace(record, teacher_prompt=ids)
 
-    def _asked(
+    def _query_teachers(
         self, records: Sequence[TokenizedRecord], k: int, temperature: float | None = None
     ) -> list[TokenizedRecord]:
-        """The records with what their teachers say of each token; they are compared at the sampling temperature."""
+        """Add their teachers' per-token predictions to the records, by default at the sampling temperature."""
         temperature = temperature or self.learner.temperature
-        name_of = lambda at: self.run.teacher_of(self.examples[records[at].id])
-        told: dict[int, TokenizedRecord] = {}
-        for name, places in groupby(sorted(range(len(records)), key=name_of), key=name_of):
-            mine = list(places)
-            told.update(
-                zip(mine, self.run.teachers[name].top([records[at] for at in mine], k, temperature), strict=True)
-            )
-        return [told[at] for at in range(len(records))]
+
+        def teacher_name(index: int) -> str:
+            return self.run.teacher_of(self.examples[records[index].id])
+
+        results: dict[int, TokenizedRecord] = {}
+        for name, group in groupby(sorted(range(len(records)), key=teacher_name), key=teacher_name):
+            indices = list(group)
+            predicted = self.run.teachers[name].top([records[index] for index in indices], k, temperature)
+            results.update(zip(indices, predicted, strict=True))
+        return [results[index] for index in range(len(records))]
 
     def _with_logprobs(self, records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
-        """The records with what the teacher reads, or what it says of them; `taught` is 0 where it is not heard."""
-        settings, known = self.config.method, super()._with_logprobs(records)
-        shown = [self._shown(record) for record in known]
-        taught = [self._heard(record, one is not None) for record, one in zip(known, shown, strict=True)]
-        records = [record if one is None else one for record, one in zip(known, shown, strict=True)]
+        """Also add the teacher's prompt or predictions, and the mask `taught` of the tokens that it supervises."""
+        settings = self.config.method
+        prompted = []
+        masks = []
+        for record in super()._with_logprobs(records):
+            hinted = self._with_teacher_prompt(record)
+            prompted.append(record if hinted is None else hinted)
+            masks.append(self._teacher_mask(record, hinted is not None))
+        records = prompted
         if settings.compare != "vocabulary" or settings.hint_limit is not None:
-            records = self._asked(records, settings.top_k if settings.compare == "top" else 0)
+            records = self._query_teachers(records, settings.top_k if settings.compare == "top" else 0)
         if settings.hint_limit is not None:
-            plain = self._asked([replace(record, teacher_prompt=None) for record in records], 0)
-            taught = [
-                tuple(
-                    one * (np.abs(a - b) <= settings.hint_limit)
-                    for one, a, b in zip(each, _told(record), _told(other), strict=True)
-                )
-                for each, record, other in zip(taught, records, plain, strict=True)
+            unhinted = self._query_teachers(_without_teacher_prompts(records), 0)
+            masks = [
+                _mask_large_hint_effects(mask, record, plain, settings.hint_limit)
+                for mask, record, plain in zip(masks, records, unhinted, strict=True)
             ]
-        if settings.compare != "vocabulary":  # the steps ask no more
-            records = [replace(record, teacher_prompt=None) for record in records]
-        if all(one.all() for each in taught for one in each):
+        if settings.compare != "vocabulary":  # the steps do not query the teacher again
+            records = _without_teacher_prompts(records)
+        if all(mask.all() for record_masks in masks for mask in record_masks):
             return records
         return [
-            replace(record, token_values={**record.token_values, "taught": one})
-            for record, one in zip(records, taught, strict=True)
+            replace(record, token_values={**record.token_values, "taught": record_masks})
+            for record, record_masks in zip(records, masks, strict=True)
         ]
 
-    def _heard(self, record: TokenizedRecord, sees: bool) -> tuple[np.ndarray, ...]:
-        """1 on the tokens of the responses on which the teacher is heard: not if it sees nothing, nor on the answer that it was shown."""
-        shown = int(np.nanargmax(record.scores)) if sees and BETTER in self.config.teacher.sees else None
-        return tuple(np.full(record.loss_tokens(n), float(sees and n != shown)) for n in range(len(record.responses)))
+    def _teacher_mask(self, record: TokenizedRecord, has_hint: bool) -> tuple[np.ndarray, ...]:
+        """Return 1 for the tokens that the teacher supervises: none without a hint, nor those of the hint itself."""
+        hint_index = None
+        if has_hint and BETTER in self.config.teacher.sees:
+            hint_index = int(np.nanargmax(record.scores))
+        return tuple(
+            np.full(record.loss_tokens(n), float(has_hint and n != hint_index)) for n in range(len(record.responses))
+        )
 
-    def _teaching(self, batch: Batch) -> Teaching:
-        """What the teacher predicts for a micro-batch: as it was recorded, or over the whole vocabulary."""
+    def _predict_targets(self, batch: Batch) -> Teaching:
+        """Return the teacher's targets for a micro-batch: the stored top-k, or predictions over the full vocabulary."""
         mix = self.config.method.mix
         if self.config.method.compare == "top":
             return Teaching(TopTokens(batch.token_values["teacher_ids"].long(), batch.token_values["teacher_top"]), mix)
@@ -350,18 +378,34 @@ def _told(record: TokenizedRecord) -> tuple[np.ndarray, ...]:
     return record.token_values["teacher_logprobs"]
 
 
+def _without_teacher_prompts(records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
+    return [replace(record, teacher_prompt=None) for record in records]
+
+
+def _mask_large_hint_effects(
+    masks: Sequence[np.ndarray], hinted: TokenizedRecord, unhinted: TokenizedRecord, limit: float
+) -> tuple[np.ndarray, ...]:
+    """Also mask the tokens whose teacher log-probability the hint changes by more than `limit`."""
+    return tuple(
+        mask * (np.abs(with_hint - without_hint) <= limit)
+        for mask, with_hint, without_hint in zip(masks, _told(hinted), _told(unhinted), strict=True)
+    )
+
+
 @dataclass
 class GivenResponses(RolloutSampler):
-    """Takes the best response of each record in the place of a sampled one."""
+    """A sampler for off-policy distillation: it returns each record's best response instead of sampling one."""
 
     def _sample(
         self, request: RolloutRequest, policy: LanguageModel | None, *, background: bool = False
     ) -> list[list[Sample]]:
         assert policy is not None
-        prompts, responses, finished = [], [], []
-        for at in request.prompts:
-            example = self.examples[at]
-            limit = len(self.encoded[at]) + self.config.rollout.max_new_tokens
+        prompts = []
+        responses = []
+        finished = []
+        for index in request.prompts:
+            example = self.examples[index]
+            limit = len(self.encoded[index]) + self.config.rollout.max_new_tokens
             record = self.tokenizer.encode(example, limit)
             best = record if isinstance(record, str) else keep_best(record, None)
             if isinstance(best, str):
@@ -370,24 +414,29 @@ class GivenResponses(RolloutSampler):
             responses.append(best.responses[0].tolist())
             finished.append(best.finished[0])
         logps = response_logps(policy, prompts, responses)
-        ended = ["stop" if one else "length" for one in finished]
-        return [[Sample(n, 0, tuple(r), ended[n], logps[n], logps[n])] for n, r in enumerate(responses)]  # type: ignore[arg-type]
+        samples = []
+        for n, response in enumerate(responses):
+            finish: Finish = "stop" if finished[n] else "length"
+            samples.append([Sample(n, 0, tuple(response), finish, logps[n], logps[n])])
+        return samples
 
 
-FEWEST, MOST = 8, 32
-"""Pairs that say something, and those that are enough."""
+FEWEST = 8
+"""Fewest preference pairs with which the hint's gain is measured."""
+MOST = 32
+"""Most preference pairs with which the hint's gain is measured."""
 ROWS = 1000
-"""Rows of the data in which they are looked for."""
+"""Rows of the data that are searched for such pairs."""
 
 
 def judged(data: DataConfig) -> Iterator[Example]:
-    """Records of the data with two answers, of which people or models found the first one better."""
+    """Yield the data's preference pairs as records with two responses, the chosen one first."""
     limit = ROWS if data.limit is None else min(data.limit, ROWS)
     try:
         examples = read(data.model_copy(update={"limit": limit, "weights": None})).examples
-    except UserError:  # it has prompts alone
+    except UserError:  # the data has only prompts
         return
     for example in examples:
         if pairs := strict_pairs(example):
-            two = tuple(replace(example.responses[at], score=None, rank=None, label=None) for at in pairs[0])
-            yield replace(example, responses=two, comparisons=())
+            pair = tuple(replace(example.responses[index], score=None, rank=None, label=None) for index in pairs[0])
+            yield replace(example, responses=pair, comparisons=())

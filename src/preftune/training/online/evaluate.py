@@ -1,4 +1,4 @@
-"""How the policy answers held-out prompts: scores with a confidence interval over prompts, lengths, and KL."""
+"""Evaluation of an online policy on held-out prompts: scores with confidence intervals, lengths and KL."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from preftune.config.online import OnlineConfig
+from preftune.data.packing.batch import Batch
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
 from preftune.judges.judge import ask
@@ -23,21 +24,17 @@ from preftune.training.online.sampler import RolloutSampler
 
 
 def metrics_of(config: OnlineConfig) -> list[str]:
-    """The names of what an evaluation gives."""
-    one = torch.ones(1, 1)
-    of_judges = [f"score{end}" for end in ("", "_low", "_high")] + ["unscorable"]
-    of_judges += [f"gold{end}" for end in ("", "_low", "_high")] + ["unscorable_gold"] if config.gold else []
-    of_responses = [
-        *monitor.lengths_of([1], [True]),
-        *monitor.distances(one, one if config.measures_reference else None, one),
-    ]
-    return [
-        *of_judges,
-        *of_responses,
-        "repetition",
-        "records",
-        *(["teacher_gap"] if hasattr(config, "teacher") else []),
-    ]
+    """Return the names of the metrics that an evaluation produces."""
+    names = ["score", "score_low", "score_high", "unscorable"]
+    if config.gold:
+        names += ["gold", "gold_low", "gold_high", "unscorable_gold"]
+    dummy = torch.ones(1, 1)
+    names += monitor.lengths_of([1], [True])
+    names += monitor.distances(dummy, dummy if config.measures_reference else None, dummy)
+    names += ["repetition", "records"]
+    if hasattr(config, "teacher"):
+        names.append("teacher_gap")
+    return names
 
 
 def evaluate(
@@ -49,11 +46,13 @@ def evaluate(
     should_stop: Callable[[], bool],
     more: Callable[[Sequence[TokenizedRecord]], dict[str, float]] = lambda records: {},
 ) -> dict[str, float]:
-    """Metrics on held-out prompts after `step` steps, with those that `more` makes of the responses and the policy's log-probabilities.
+    """Compute metrics on held-out prompts after `step` steps.
 
-    There is no score if no response could be scored. Raises Interrupted.
+    `more` computes further metrics from the responses and the policy's log-probabilities. The result has no score if no
+    response could be scored. Raises Interrupted.
     """
-    rollout, tokenizer = sampler.config.rollout, sampler.tokenizer
+    rollout = sampler.config.rollout
+    tokenizer = sampler.tokenizer
     sampling = replace(sampler.sampling, temperature=rollout.eval_temperature)
     encoded = [tokenizer.encode_prompt(example.prompt, example.tools) for example in held_out]
     samples = sampler.answer(held_out, encoded, rollout.eval_n, sampling, step, should_stop)
@@ -62,9 +61,10 @@ def evaluate(
     for name, suffix, judge in (("score", "", scorer.judges.judge), ("gold", "_gold", scorer.judges.gold)):
         if judge is not None:
             scores = learner.world.spread(examples, partial(ask, judge.judge))
-            known = [each[~np.isnan(each)] for each in scores]
-            mean = clustered_mean_ci([float(np.mean(each)) for each in known if len(each)])
-            metrics |= {name: mean.value, f"{name}_low": mean.low, f"{name}_high": mean.high} if mean.n else {}
+            known = [group[~np.isnan(group)] for group in scores]
+            mean = clustered_mean_ci([float(np.mean(group)) for group in known if len(group)])
+            if mean.n:
+                metrics |= {name: mean.value, f"{name}_low": mean.low, f"{name}_high": mean.high}
             metrics[f"unscorable{suffix}"] = 1 - sum(map(len, known)) / sum(map(len, scores))
     flat = [sample for responses in samples for sample in responses]
     metrics |= monitor.lengths_of(
@@ -72,14 +72,23 @@ def evaluate(
     )
     metrics["repetition"] = monitor.repetition([sample.written for sample in flat])
     records = [
-        as_tree(ids, responses, name=one.id) for one, ids, responses in zip(held_out, encoded, samples, strict=True)
+        as_tree(ids, responses, name=example.id)
+        for example, ids, responses in zip(held_out, encoded, samples, strict=True)
     ]
-    policy, reference = learner.actor.eval(), learner.reference if sampler.config.measures_reference else None
-    measure = lambda batch: (
-        {"policy": policy(batch)} | ({"reference": reference(batch)} if reference is not None else {})
-    )
+    policy = learner.actor.eval()
+    reference = None
+    if sampler.config.measures_reference:
+        reference = learner.reference
+
+    def measure(batch: Batch) -> dict[str, torch.Tensor]:
+        logprobs = {"policy": policy(batch)}
+        if reference is not None:
+            logprobs["reference"] = reference(batch)
+        return logprobs
+
     records = learner.measured(records, [range(len(records))], measure, temperature=1.0)
-    reference_logprobs = padded(records, "reference") if reference is not None else None
-    return (
-        metrics | monitor.distances(padded(records, "policy"), reference_logprobs, token_mask(records)) | more(records)
-    )
+    reference_logprobs = None
+    if reference is not None:
+        reference_logprobs = padded(records, "reference")
+    metrics |= monitor.distances(padded(records, "policy"), reference_logprobs, token_mask(records))
+    return metrics | more(records)

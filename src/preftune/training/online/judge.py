@@ -1,4 +1,4 @@
-"""Has a rollout's responses scored: by the judge, by judges of segments, and by one that is only monitored."""
+"""Rewards of a rollout: outcome scores, dense (process) rewards of segments, gold scores, and reward normalization."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from preftune.training.online.rollout import Judged, longest_turns, padded, toke
 
 @dataclass
 class Judges:
-    """The judge, those of segments by name, and the gold judge, which is only monitored."""
+    """The main judge, the judges of segments by name, and the gold judge, which is only monitored."""
 
     judge: Opened
     dense: dict[str, Opened]
@@ -43,23 +43,29 @@ class Judges:
 
     @property
     def everyone(self) -> list[Opened]:
-        """All of them."""
+        """All judges."""
         return [*self._named.values()]
 
     @property
     def functions(self) -> list[ListFunction]:
-        """All reward functions for TRL."""
-        return [function for one in self.everyone for function in functions(one.judge)]
+        """All TRL-style reward functions."""
+        return [function for opened in self.everyone for function in functions(opened.judge)]
 
     @property
     def inputs(self) -> dict[str, str]:
-        """Hashes of what a run must find again when it goes on."""
-        return {key: value for name, one in self._named.items() for key, value in inputs(one.facts, name).items()}
+        """Hashes of the judges' inputs, which must not change on resume."""
+        hashes: dict[str, str] = {}
+        for name, opened in self._named.items():
+            hashes.update(inputs(opened.facts, name))
+        return hashes
 
     @property
     def _named(self) -> dict[str, Opened]:
-        dense = {f"dense.{name}": one for name, one in self.dense.items()}
-        return {"judge": self.judge, **dense, **({"gold": self.gold} if self.gold else {})}
+        named = {"judge": self.judge}
+        named |= {f"dense.{name}": opened for name, opened in self.dense.items()}
+        if self.gold:
+            named["gold"] = self.gold
+        return named
 
 
 Greedy = tuple[Tensor, Tensor, Tensor]
@@ -68,7 +74,7 @@ Greedy = tuple[Tensor, Tensor, Tensor]
 
 @dataclass
 class Scorer:
-    """Scores samples. The judges' answers are kept on disk as they come, so that none is asked for twice."""
+    """Scores samples. The judges' answers are journaled to disk, so that none is requested twice."""
 
     config: OnlineConfig
     tokenizer: ChatTokenizer
@@ -77,12 +83,13 @@ class Scorer:
     world: Processes
 
     def begin(self, state: TrainerState) -> None:
-        """Tell reward functions for TRL where the training is. What they log from here on belongs to the rollout that begins."""
+        """Pass the trainer state to TRL-style reward functions, and reset their logged metrics for a new rollout."""
         for function in self.judges.functions:
-            function.state, function.logged = state, []
+            function.state = state
+            function.logged = []
 
     def logged(self) -> dict[str, float]:
-        """The means of the metrics that reward functions have logged."""
+        """Return the means of the metrics that reward functions have logged."""
         everywhere = self.world.gather([pair for function in self.judges.functions for pair in function.logged])
         values: dict[str, list[float]] = {}
         for name, value in chain.from_iterable(everywhere):
@@ -90,21 +97,21 @@ class Scorer:
         return {name: fmean(values[name]) for name in sorted(values)}
 
     def record(self, example: Example, samples: Sequence[Sample]) -> Example:
-        """A prompt with its samples as the judge reads them."""
+        """Return a prompt with its decoded samples, as the judge reads them."""
         responses = []
-        for s in samples:
-            text = self.tokenizer.sampled_text(example.prompt, s.ids, s.text_end)
-            meta: dict[str, Any] = {TOKEN_IDS: s.ids}
-            if s.dialogue is not None:  # judges of one answer read the last one
-                text = s.dialogue.messages[s.dialogue.last]["content"]
-                meta[DIALOGUE] = vars(s.dialogue)
-            responses.append(Response(text, finished=s.finish == "stop", meta=meta))
+        for sample in samples:
+            text = self.tokenizer.sampled_text(example.prompt, sample.ids, sample.text_end)
+            meta: dict[str, Any] = {TOKEN_IDS: sample.ids}
+            if sample.dialogue is not None:  # single-turn judges read the last answer
+                text = sample.dialogue.messages[sample.dialogue.last]["content"]
+                meta[DIALOGUE] = vars(sample.dialogue)
+            responses.append(Response(text, finished=sample.finish == "stop", meta=meta))
         return replace(example, responses=tuple(responses))
 
     def ask(self, path: Path, records: Sequence[Example], judge: Opened) -> list[Example]:
-        """The records with the judge's scores; what the journal at `path` holds isn't asked for again. Raises Interrupted.
+        """Return the records with the judge's scores, reusing those in the journal at `path`. Raises Interrupted.
 
-        Each process asks for its part, and all get everything.
+        Each process scores its part, and all receive the whole result.
         """
 
         def ask_for(part: Sequence[Example]) -> list[Example]:
@@ -119,41 +126,44 @@ class Scorer:
         return scored
 
     def judged(self, folder: Path, prompts: Sequence[Example], samples: Sequence[Sequence[Sample]]) -> list[Judged]:
-        """Each prompt's samples with their scores and the rewards of their segments."""
-        records = [self.record(example, each) for example, each in zip(prompts, samples, strict=True)]
-        dense = [
-            [turn_rewards(s) if self.config.turn_rewards else np.full(len(s.written), np.nan) for s in each]
-            for each in samples
-        ]
+        """Score each prompt's samples, including the dense rewards of their segments."""
+        records = [self.record(example, group) for example, group in zip(prompts, samples, strict=True)]
+        dense = [self._initial_dense_rewards(group) for group in samples]
         scored = self.ask(folder / "scores.jsonl", records, self.judges.judge)
         for name, judge in self.judges.dense.items():
             self._add_segment_rewards(
                 folder / f"scores-{name}.jsonl", judge, self.config.dense[name], records, samples, dense
             )
         judged = []
-        for example, each, rewards in zip(scored, samples, dense, strict=True):
-            parts = {
-                p: np.array([r.meta["scores"][p] for r in example.responses], dtype=np.float64)
-                for p in self.config.judge.parts
+        for example, group, rewards in zip(scored, samples, dense, strict=True):
+            parts = {}
+            for part in self.config.judge.parts:
+                part_scores = [response.meta["scores"][part] for response in example.responses]
+                parts[part] = np.array(part_scores, dtype=np.float64)
+            token_values = {
+                "sampler_logprobs": tuple(sample.drawn_logp for sample in group),
+                "segment_rewards": tuple(rewards),
             }
-            token_values = {"sampler_logprobs": tuple(s.drawn_logp for s in each), "segment_rewards": tuple(rewards)}
             prompt = self.tokenizer.encode_prompt(example.prompt, example.tools)
-            record = as_tree(prompt, each, name=example.id, where=example.where)
-            judged.append(
-                Judged(example, replace(record, scores=scores_of(example), ratings=parts, token_values=token_values))
-            )
+            record = as_tree(prompt, group, name=example.id, where=example.where)
+            record = replace(record, scores=scores_of(example), ratings=parts, token_values=token_values)
+            judged.append(Judged(example, record))
         return judged
 
+    def _initial_dense_rewards(self, group: Sequence[Sample]) -> list[np.ndarray]:
+        """Return each sample's per-token rewards: the environment's turn rewards if enabled, otherwise all NaN."""
+        if self.config.turn_rewards:
+            return [turn_rewards(sample) for sample in group]
+        return [np.full(len(sample.written), np.nan) for sample in group]
+
     def gold_metrics(self, folder: Path, number: int, examples: Sequence[Example]) -> dict[str, float]:
-        """Metrics of the gold judge's scores, in the rollouts that it scores."""
+        """Return metrics of the gold judge's scores, if it is due in rollout `number`."""
         if self.judges.gold is None or (number - 1) % self.config.gold_every:
             return {}
-        gold = np.stack(
-            [scores_of(example) for example in self.ask(folder / "scores-gold.jsonl", examples, self.judges.gold)]
-        )
-        return monitor.scores_of(gold, "gold") | monitor.agreement(
-            np.stack([scores_of(example) for example in examples]), gold
-        )
+        gold_scored = self.ask(folder / "scores-gold.jsonl", examples, self.judges.gold)
+        gold = np.stack([scores_of(example) for example in gold_scored])
+        scores = np.stack([scores_of(example) for example in examples])
+        return monitor.scores_of(gold, "gold") | monitor.agreement(scores, gold)
 
     def tensors(
         self,
@@ -162,31 +172,51 @@ class Scorer:
         coefficients: Mapping[str, float],
         moments: Moments,
     ) -> tuple[RolloutTensors, dict[str, float]]:
-        """What advantages are made of, with final scores; and with `normalise: running` the moments of all scores so far, as metrics."""
-        parts = {part: np.stack([record.ratings[part] for record in records]) for part in self.config.judge.parts}
+        """Assemble the inputs of the advantage estimator, with the final scores.
+
+        With `normalise: running`, the updated moments of all scores so far are returned as metrics.
+        """
+        parts = {}
+        for part in self.config.judge.parts:
+            parts[part] = np.stack([record.ratings[part] for record in records])
         combined = self.combined(np.stack([record.scores for record in records]), parts, coefficients.get("cost", 0.0))
-        scale, metrics = lambda scores: scores, {}
-        if self.config.method.normalise == "running":
+        running = self.config.method.normalise == "running"
+        metrics = {}
+        if running:
             moments = with_scores(moments, combined)
-            scale = lambda scores: normalised(scores, moments)
             metrics = dict(zip(("scores_seen", "scores_mean", "scores_squares"), moments, strict=True))
+
+        def scale(scores: Tensor) -> Tensor:
+            return normalised(scores, moments) if running else scores
+
+        def optional(name: str) -> Tensor | None:
+            if name in records[0].token_values:
+                return padded(records, name)
+            return None
+
         finished = torch.tensor([record.finished for record in records])
         lengths = torch.tensor([longest_turns(record) for record in records])
         scores, weights = self.final(scale(combined), finished, lengths)
-        known = lambda name: padded(records, name) if name in records[0].token_values else None
-        rewards, mask, old_logprobs = padded(records, "segment_rewards"), token_mask(records), known("old_logprobs")
+        rewards = padded(records, "segment_rewards")
+        mask = token_mask(records)
+        old_logprobs = optional("old_logprobs")
+        if old_logprobs is None:
+            old_logprobs = padded(records, "sampler_logprobs")
+        greedy_scores = None
+        if greedy is not None:
+            greedy_scores = self.final(scale(greedy[0]), *greedy[1:])[0].squeeze(1)
         tensors = RolloutTensors(
             scores=scores,
             weights=weights,
             mask=mask,
             dense_rewards=rewards.nan_to_num(),
             segment_ends=mask & ~rewards.isnan(),
-            old_logprobs=padded(records, "sampler_logprobs") if old_logprobs is None else old_logprobs,
-            reference_logprobs=known("reference_logprobs"),
-            values=known("values"),
-            teacher_logprobs=known("teacher_logprobs"),
-            taught=known("taught"),
-            greedy_scores=None if greedy is None else self.final(scale(greedy[0]), *greedy[1:])[0].squeeze(1),
+            old_logprobs=old_logprobs,
+            reference_logprobs=optional("reference_logprobs"),
+            values=optional("values"),
+            teacher_logprobs=optional("teacher_logprobs"),
+            taught=optional("taught"),
+            greedy_scores=greedy_scores,
         )
         return tensors, metrics
 
@@ -199,24 +229,29 @@ class Scorer:
         samples: Sequence[Sequence[Sample]],
         rewards: list[list[np.ndarray]],
     ) -> None:
-        """Add one judge's rewards of segments to `rewards`, which has an array per response."""
-        decoded = [[token_offsets(s.ids, self.tokenizer.decode, s.text_end) for s in each] for each in samples]
-        if isinstance(judge.judge, Classifier) and judge.judge.per:  # it scores all steps of a response at once
+        """Add one judge's segment rewards to `rewards`, which has one array per response."""
+        decoded = []
+        for group in samples:
+            decoded.append([token_offsets(sample.ids, self.tokenizer.decode, sample.text_end) for sample in group])
+        if isinstance(judge.judge, Classifier) and judge.judge.per:  # a process reward model scores all steps at once
             per = judge.judge.per
             for g, record in enumerate(self.ask(path, records, judge)):
                 texts, offsets = zip(*decoded[g], strict=True)
                 ends = [segment_ends(text, per) for text in texts]  # an empty response has none, but one score
-                own = [r.meta["step_scores"][: len(places)] for r, places in zip(record.responses, ends, strict=True)]
-                self._add(rewards[g], segment_rewards(np.concatenate(own), ends, offsets, config))
+                step_scores = [
+                    response.meta["step_scores"][: len(positions)]
+                    for response, positions in zip(record.responses, ends, strict=True)
+                ]
+                self._add(rewards[g], segment_rewards(np.concatenate(step_scores), ends, offsets, config))
             return
-        asked = [
-            segment_record(record, [text for text, _ in each], config)
-            for record, each in zip(records, decoded, strict=True)
-        ]
-        with_text = [g for g, (record, _) in enumerate(asked) if record.responses]
-        scored = self.ask(path, [asked[g][0] for g in with_text], judge)
+        segmented = []
+        for record, group_decoded in zip(records, decoded, strict=True):
+            segmented.append(segment_record(record, [text for text, _ in group_decoded], config))
+        with_text = [g for g, (record, _) in enumerate(segmented) if record.responses]
+        scored = self.ask(path, [segmented[g][0] for g in with_text], judge)
         for g, scores in zip(with_text, map(scores_of, scored), strict=True):
-            self._add(rewards[g], segment_rewards(scores, asked[g][1], [offsets for _, offsets in decoded[g]], config))
+            group_offsets = [offsets for _, offsets in decoded[g]]
+            self._add(rewards[g], segment_rewards(scores, segmented[g][1], group_offsets, config))
 
     @staticmethod
     def _add(rewards: list[np.ndarray], more: Sequence[np.ndarray]) -> None:
@@ -225,9 +260,9 @@ class Scorer:
             rewards[n] = np.where(np.isnan(new), rewards[n], np.nan_to_num(rewards[n]) + new)
 
     def combined(self, scores: np.ndarray, parts: Mapping[str, np.ndarray], cost_weight: float = 0.0) -> Tensor:
-        """[G, N] the judge's scores; with `normalise_parts` its parts on one scale; with a constraint (reward - c * cost) / (1 + c).
+        """Combine the judge's parts into [G, N] scores, NaN where no part has a score or the cost is unknown.
 
-        NaN where no part could score the response, or the cost is unknown.
+        `normalise_parts` standardizes each part first. With a constraint, the score is (reward - c * cost) / (1 + c).
         """
         constraint = self.config.constraint
         if not self.config.normalise_parts and constraint is None:
@@ -235,19 +270,20 @@ class Scorer:
         weights = {name: self.config.judge.weights.get(name, 1.0) for name in parts}
         if constraint is not None:
             weights[constraint.part] = -cost_weight
-        scaled = {
-            name: _standardised(values) if self.config.normalise_parts else values for name, values in parts.items()
-        }
-        total = np.sum([weights[name] * np.nan_to_num(values) for name, values in scaled.items()], axis=0) / (
-            1 + cost_weight
-        )
-        unknown = unscorable(parts, self.config.judge.weights, () if constraint is None else (constraint.part,))
+        if self.config.normalise_parts:
+            scaled = {name: _standardised(values) for name, values in parts.items()}
+        else:
+            scaled = dict(parts)
+        terms = [weights[name] * np.nan_to_num(values) for name, values in scaled.items()]
+        total = np.sum(terms, axis=0) / (1 + cost_weight)
+        required = () if constraint is None else (constraint.part,)
+        unknown = unscorable(parts, self.config.judge.weights, required)
         return torch.from_numpy(np.where(unknown, np.nan, total))
 
     def final(self, scores: Tensor, finished: Tensor, lengths: Tensor) -> tuple[Tensor, Tensor]:
-        """[G, N] scores after clipping and the penalties for cut and long responses, and the responses' weights in the loss.
+        """Apply reward clipping and the missing-EOS and overlong penalties. Return [G, N] scores and loss weights.
 
-        A response without a score has the weight 0.
+        A response without a score has weight 0.
         """
         settings = self.config.method
         if settings.reward_clip is not None:
@@ -261,24 +297,27 @@ class Scorer:
 
 
 def scores_of(record: Example) -> np.ndarray:
-    """[N] scores of a record's responses, NaN for those without one."""
+    """Return the [N] scores of a record's responses, NaN for those without one."""
     return np.array([np.nan if r.score is None else r.score for r in record.responses], dtype=np.float64)
 
 
 def _standardised(values: np.ndarray) -> np.ndarray:
-    """Values scaled to mean 0 and standard deviation 1; NaN is ignored."""
+    """Scale the values to mean 0 and standard deviation 1, ignoring NaN."""
     known = values[~np.isnan(values)]
-    return (values - known.mean()) / (known.std(ddof=1) + 1e-4) if len(known) > 1 else values * 0
+    if len(known) <= 1:
+        return values * 0
+    scaled: np.ndarray = (values - known.mean()) / (known.std(ddof=1) + 1e-4)
+    return scaled
 
 
-# --- `normalise: running` -----------------------------------------------------------------------------------------------------
+# --- `normalise: running` ---
 
 Moments = tuple[float, float, float]
-"""Number, mean and summed squared deviations of all scores so far."""
+"""Count, mean and sum of squared deviations of all scores so far."""
 
 
 def with_scores(moments: Moments, scores: Tensor) -> Moments:
-    """The moments after more scores (Chan et al., 1979)."""
+    """Update the running moments with more scores (Chan et al., 1979)."""
     count, mean, squares = moments
     new = scores[~scores.isnan()].double()
     total = count + len(new)
@@ -293,15 +332,16 @@ def with_scores(moments: Moments, scores: Tensor) -> Moments:
 
 
 def normalised(scores: Tensor, moments: Moments) -> Tensor:
-    """Scores scaled by the mean and standard deviation of all scores so far."""
+    """Standardize the scores by the running mean and standard deviation."""
     count, mean, squares = moments
     return (scores - mean) / (squares / max(count - 1, 1) + VARIANCE_FLOOR) ** 0.5
 
 
 def turn_rewards(sample: Sample) -> np.ndarray:
-    """[T] on the last token of each turn its reward, NaN elsewhere.
+    """Return [T] rewards, with each turn's reward on its last token and NaN elsewhere.
 
-    The response's score, which lands on the last token, is the sum of all rewards. What earlier turns got is taken off there.
+    The response's score, which goes on the last token, is the sum of all rewards. So the rewards of earlier
+    turns are subtracted there.
     """
     assert sample.dialogue is not None
     ends = np.cumsum([end - start for start, end in sample.dialogue.turns]) - 1
@@ -314,8 +354,9 @@ def turn_rewards(sample: Sample) -> np.ndarray:
 def token_offsets(
     ids: Sequence[int], decode: Callable[[Sequence[int]], str], text_end: int | None = None
 ) -> tuple[str, list[tuple[int, int]]]:
-    """The decoded text up to `text_end`, and each token's start and end in the whole. One without text has an empty range."""
-    offsets, start = [], 0
+    """Return the decoded text up to `text_end`, and each token's character span, which is empty if it has no text."""
+    offsets = []
+    start = 0
     for count in range(1, len(ids) + 1):
         end = max(start, len(decode(ids[:count])))
         offsets.append((start, end))
@@ -324,38 +365,36 @@ def token_offsets(
 
 
 def segment_record(record: Example, texts: Sequence[str], config: DenseConfig) -> tuple[Example, list[list[int]]]:
-    """The record with one response per segment, as the judge gets it, and the ends of each response's segments."""
+    """Return the record with one response per segment, as the judge sees it, and each response's segment ends."""
     ends = [segment_ends(text, config.per) for text in texts]
     responses = []
-    for response, text, places in zip(record.responses, texts, ends, strict=True):
-        starts = [0, *places][: len(places)] if config.of == "segment" else [0] * len(places)
-        responses += [
-            replace(response, text=text[a:b].strip(), finished=True, score=None, meta={})
-            for a, b in zip(starts, places, strict=True)
-        ]
+    for response, text, positions in zip(record.responses, texts, ends, strict=True):
+        starts = [0, *positions][: len(positions)] if config.of == "segment" else [0] * len(positions)
+        for start, end in zip(starts, positions, strict=True):
+            responses.append(replace(response, text=text[start:end].strip(), finished=True, score=None, meta={}))
     return replace(record, responses=tuple(responses)), ends
 
 
 def segment_rewards(
     scores: np.ndarray, ends: Sequence[Sequence[int]], offsets: Sequence[Sequence[tuple[int, int]]], config: DenseConfig
 ) -> list[np.ndarray]:
-    """Rewards per token, one array per response, from the `scores` of all its segments in a row; NaN on tokens that end no segment.
+    """Turn the concatenated `scores` of all segments into one array of per-token rewards for each response.
 
-    A segment with a NaN score has no reward, and `gain` compares the next one with the last known score.
+    Tokens that end no segment are NaN. A segment with a NaN score has no reward, and `gain` compares the next one with
+    the last known score.
     """
-    all_rewards, at = [], 0
-    for places, tokens in zip(ends, offsets, strict=True):
-        own = scores[at : at + len(places)]
-        at += len(places)
-        known = ~np.isnan(own)
-        own, places = (
-            own[known] - config.baseline,
-            [place for place, is_known in zip(places, known, strict=True) if is_known],
-        )
+    all_rewards = []
+    start = 0
+    for positions, tokens in zip(ends, offsets, strict=True):
+        values = scores[start : start + len(positions)]
+        start += len(positions)
+        known = ~np.isnan(values)
+        values = values[known] - config.baseline
+        known_positions = [position for position, is_known in zip(positions, known, strict=True) if is_known]
         if config.of == "gain":
-            own = np.diff(own, prepend=0.0)
+            values = np.diff(values, prepend=0.0)
         rewards = np.full(len(tokens), np.nan)
-        for token, value in zip(segment_end(places, tokens), own, strict=True):
+        for token, value in zip(segment_end(known_positions, tokens), values, strict=True):
             rewards[token] = np.nan_to_num(rewards[token]) + config.weight * value
         all_rewards.append(rewards)
     return all_rewards

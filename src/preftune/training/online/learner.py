@@ -1,4 +1,4 @@
-"""The policy and its critic as one model, and the learner that trains both."""
+"""The actor-critic (policy and value model as one module), the learner that trains both, and PPO-ptx."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Trained = Literal["all", "critic"]
 
 @dataclass(frozen=True)
 class Teaching:
-    """What a teacher predicts for a batch's tokens, and how the policy is compared with it."""
+    """A teacher's predictions for a batch, and the mixture weight of the divergence to the policy."""
 
     predictions: Predictions | TopTokens
     mix: float
@@ -38,7 +38,8 @@ class ActorCritic(LanguageModel):
 
     def __init__(self, policy: LanguageModel, critic: RewardModel | None = None, *, shared: bool = False) -> None:
         nn.Module.__init__(self)
-        self.backbone, self.critic = policy.backbone, critic
+        self.backbone = policy.backbone
+        self.critic = critic
         width = policy.hf.config.get_text_config().hidden_size
         self.value_head = _zero_head(width).to(policy.backbone.device) if shared else None
 
@@ -48,7 +49,7 @@ class ActorCritic(LanguageModel):
         return self.critic is not None or self.value_head is not None
 
     def as_classifier(self) -> RewardModel | None:
-        """The critic as a model of its own; a shared one is the policy's trunk with the value head."""
+        """Return the critic as a standalone model. A shared one is the policy's backbone with the value head."""
         if self.value_head is None:
             return self.critic
         return RewardModel(
@@ -56,9 +57,9 @@ class ActorCritic(LanguageModel):
         )
 
     def outputs(self, batch: Batch, trained: Trained = "all", teacher: Teaching | None = None) -> Outputs:
-        """[M] log-probabilities, entropies and, with a critic, values. The policy gets no gradient if only the critic is trained.
+        """Compute [M] log-probabilities, entropies and values. The policy gets no gradient if only the critic trains.
 
-        With a `teacher` also how far the policy is from it.
+        With a `teacher`, also compute the policy's divergence from it.
         """
         batch = batch.predicting
         if teacher is not None:
@@ -76,7 +77,7 @@ class ActorCritic(LanguageModel):
         return Outputs(token_logprobs=logprobs, entropy=entropy, values=self.values(batch, states))
 
     def values(self, batch: Batch, states: Tensor | None = None) -> Tensor | None:
-        """[M] values of the states in which the tokens were sampled; `states` are the policy's hidden states, if they are known already."""
+        """Compute the [M] values of the states before each token. `states` are the policy's hidden states, if known."""
         batch = batch.predicting
         if self.critic is not None:
             hidden = self.critic.backbone(batch).index_select(0, batch.predict)
@@ -89,7 +90,7 @@ class ActorCritic(LanguageModel):
 
 
 def _zero_head(width: int) -> nn.Linear:
-    """A value head that starts at 0. It has no bias, as the sequence classifier that a critic is saved as."""
+    """Create a zero-initialized value head. It has no bias, like the sequence classifier that a critic is saved as."""
     head = nn.Linear(width, 1, bias=False)
     nn.init.zeros_(head.weight)
     return head
@@ -105,10 +106,10 @@ class Pretraining:
     seed: int
 
     def of(self, step: int) -> list[TokenizedRecord]:
-        """The records of step `step`, counted from 0: they depend on the step alone, so that a resumed run gets the same."""
+        """Return the records of `step` (from 0). They depend only on the step, so a resumed run gets the same."""
         count = len(self.records)
-        epoch, at = divmod(step, steps_per_epoch(count, self.per_step))
-        start = Cursor(epoch, at * self.per_step)
+        epoch, step_in_epoch = divmod(step, steps_per_epoch(count, self.per_step))
+        start = Cursor(epoch, step_in_epoch * self.per_step)
         chosen, _ = next(steps(count, self.per_step, epoch + 1, self.seed, start))
         return [self.records[i] for i in chosen]
 
@@ -122,7 +123,7 @@ class OnlineLearner(Learner):
     critic_lr_scale: float = 1.0
     pretraining: Pretraining | None = None
     teaching: Callable[[Batch], Teaching] | None = None
-    """For a method with a teacher: what it predicts."""
+    """For distillation: returns the teacher's targets for a batch."""
     coefficients: dict[str, float] = field(default_factory=dict)
     trained: Trained = field(default="all", init=False)
 
@@ -133,25 +134,28 @@ class OnlineLearner(Learner):
         return self.model
 
     def lr_scale(self, name: str) -> float:
-        """Learning rate of a parameter, as a multiple of the policy's."""
-        return self.critic_lr_scale if name.startswith("critic.") else 1.0
+        """Return a parameter's learning rate as a multiple of the policy's."""
+        if name.startswith("critic."):
+            return self.critic_lr_scale
+        return 1.0
 
     def clipped_apart(self) -> list[dict[str, Tensor]]:
-        """Policy and critic have separate gradient norms."""
+        """Return the policy's and the critic's parameters, whose gradient norms are clipped separately."""
         critic = {name: p for name, p in self.parameters.items() if name.startswith("critic.")}
         policy = {name: p for name, p in self.parameters.items() if name not in critic}
         return [part for part in (policy, critic) if part]
 
     def outputs(self, batch: Batch) -> Outputs:
-        """Outputs of policy and critic on a micro-batch, on its device; the models may be on another."""
-        near = replace(batch.to(self.world.device), temperature=self.temperature)
-        outputs = self.actor.outputs(near, self.trained, self.teaching and self.teaching(near))
+        """Run policy and critic on a micro-batch. Outputs are on the batch's device, which may not be the model's."""
+        inputs = replace(batch.to(self.world.device), temperature=self.temperature)
+        teacher = self.teaching(inputs) if self.teaching else None
+        outputs = self.actor.outputs(inputs, self.trained, teacher)
         return replace(on_device(outputs, batch.input_ids.device), coefficients=self.coefficients)
 
     def losses(
         self, records: Sequence[TokenizedRecord], index: int, should_stop: Callable[[], bool]
     ) -> Iterator[tuple[Tensor, Metrics]]:
-        """The losses on the rollout's records, then those on the pretraining text."""
+        """Yield the losses on the rollout's records, then those on the pretraining text."""
         self.trained = "critic" if index < self.critic_warmup else "all"
         yield from super().losses(records, index, should_stop)
         if self.pretraining is None or self.trained == "critic":
@@ -173,27 +177,30 @@ class OnlineLearner(Learner):
         temperature: float,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> list[TokenizedRecord]:
-        """The records with the [M] numbers per token that `measure` gives by name. Raises Interrupted.
+        """Add the named [M] per-token values that `measure` computes to the records. Raises Interrupted.
 
-        `groups` are the records of each step of the first pass. Batches are packed as those steps will be: then a CPU gives the same
-        numbers to the last bit, and the first ratio of policy and old policy is 1. Each process measures its part, and all get everything.
+        `groups` holds the records of each step of the first pass. Batches are packed as in those steps, so a CPU gives
+        bitwise identical numbers and the first importance ratio is exactly 1. Each process measures its part, and all
+        receive the whole result.
         """
-        own: dict[int, dict[str, Any]] = {}
+        local_values: dict[int, dict[str, Any]] = {}
         for group in groups:
-            for part, idle in process_microbatches(
-                [records[i] for i in group], self.tokens_per_microbatch, *self.world.batches
-            ):
+            group_records = [records[i] for i in group]
+            for part, idle in process_microbatches(group_records, self.tokens_per_microbatch, *self.world.batches):
                 if should_stop():
                     raise Interrupted
                 chosen = [group[i] for i in part]
                 batch = collate([records[i] for i in chosen]).to(self.world.device)
                 batch = replace(batch, temperature=temperature, sequence=self.world.sequence)
+                measured = measure(batch)  # every rank takes part in the forward pass
+                if idle or not self.world.counts:
+                    continue
                 lengths = [records[i].loss_tokens(n) for i in chosen for n in range(len(records[i].responses))]
-                for name, values in measure(batch).items():
-                    each = iter(split(values.float().cpu().numpy().astype(np.float64), lengths))
-                    for i in chosen if self.world.counts and not idle else ():
-                        own.setdefault(i, {})[name] = tuple(next(each) for _ in records[i].responses)
-        known = {i: values for part in self.world.gather(own) for i, values in part.items()}
+                for name, values in measured.items():
+                    per_response = iter(split(values.float().cpu().numpy().astype(np.float64), lengths))
+                    for i in chosen:
+                        local_values.setdefault(i, {})[name] = tuple(next(per_response) for _ in records[i].responses)
+        known = {i: values for part in self.world.gather(local_values) for i, values in part.items()}
         return [
             replace(record, token_values={**record.token_values, **known.get(i, {})})
             for i, record in enumerate(records)

@@ -1,4 +1,4 @@
-"""The vLLM server of an online run: it has the policy's weights, and shares a GPU that also trains."""
+"""The vLLM server of an online run: weight synchronization, and colocation on a training GPU with sleep mode."""
 
 from __future__ import annotations
 
@@ -26,21 +26,20 @@ from preftune.sampling.vllm import VllmServer
 from preftune.training.memory import estimate, typical
 
 SPARE = 2 * 2**30
-"""Bytes that are left for CUDA's libraries and for gaps between tensors."""
+"""Bytes of GPU memory that are reserved for CUDA's libraries and fragmentation."""
 
 
 def server_arguments(config: OnlineConfig, policy: LanguageModel, device: torch.device) -> tuple[str, ...]:
-    """Arguments for a `vllm serve` that starts beside this policy, which trains on `device`, with its weights and optimizer there already.
+    """Return the arguments of a `vllm serve` that shares `device` with a policy whose weights and optimizer are loaded.
 
-    The server sleeps while the policy trains, so it may take nearly all that is free. One that samples during training leaves room for it.
+    The server sleeps during training, so it may take nearly all free memory. An asynchronous one leaves room to train.
     """
     if device.type != "cuda":
         return ()
     torch.cuda.empty_cache()
     free, total = torch.cuda.mem_get_info(device)
-    needed = SPARE + 4 * max(
-        parameter.numel() for parameter in policy.parameters()
-    )  # new weights are checked in fp32, one at a time
+    # New weights are verified in fp32, one at a time.
+    needed = SPARE + 4 * max(parameter.numel() for parameter in policy.parameters())
     sleeps = not config.rollout.asynchronous
     if not sleeps:
         parts = estimate(
@@ -48,32 +47,36 @@ def server_arguments(config: OnlineConfig, policy: LanguageModel, device: torch.
         ).parts
         needed += int(parts["gradients"] + parts["activations"])
     share = int(100 * max(0.0, free - needed) / total) / 100
-    return ("--gpu-memory-utilization", f"{max(share, 0.01):.2f}", *(("--enable-sleep-mode",) if sleeps else ()))
+    arguments = ("--gpu-memory-utilization", f"{max(share, 0.01):.2f}")
+    if sleeps:
+        return (*arguments, "--enable-sleep-mode")
+    return arguments
 
 
 def weights_size(policy: LanguageModel) -> int:
-    """Bytes of the policy's weights as a server computes with them."""
-    numbers = [
-        getattr(parameter, "quant_state", None) or parameter for parameter in policy.hf.parameters()
-    ]  # 4 bits are unpacked
-    return sum(each.shape.numel() for each in numbers) * policy.backbone.compute.itemsize
+    """Return the bytes of the policy's weights on a server, where 4-bit weights are dequantized."""
+    weights = [getattr(parameter, "quant_state", None) or parameter for parameter in policy.hf.parameters()]
+    return sum(weight.shape.numel() for weight in weights) * policy.backbone.compute.itemsize
 
 
 class PolicyServer:
-    """A vLLM server that is started when it is first needed and gets the policy's weights whenever they have changed.
+    """A vLLM server that starts on first use and receives the policy's weights whenever they have changed.
 
     It samples for all processes of the run.
     """
 
     def __init__(self, config: OnlineConfig, tokenizer: ChatTokenizer, console: Console, world: Processes) -> None:
-        self.config, self.tokenizer, self.console, self.world = config, tokenizer, console, world
+        self.config = config
+        self.tokenizer = tokenizer
+        self.console = console
+        self.world = world
         self._scratch: Scratch | None = None
         self._server: VllmServer | None = None
         self._step: int | None = None
         self._sleeps = False
 
     def engine(self, policy: LanguageModel, step: int) -> VllmServer:
-        """The server with the weights of `policy`, which are those after `step` steps, and have been proven to be there."""
+        """Return the server, verified to hold the weights of `policy` after `step` steps."""
         server = self._server or self._start(policy, step)
         if self._sleeps:
             server.wake()
@@ -84,7 +87,7 @@ class PolicyServer:
             except UserError as error:
                 if server.config.weights != "ipc" or self.config.rollout.vllm.weights != "auto":
                     raise
-                self._say(t("{what}; from now on they are sent as files", error.what))
+                self._warn(t("{what}; from now on they are sent as files", error.what))
                 server.use_files()
                 server.push(policy, self.tokenizer, scratch)
             self._step = step
@@ -92,21 +95,21 @@ class PolicyServer:
 
     def _start(self, policy: LanguageModel, step: int) -> VllmServer:
         rollout = self.config.rollout
-        vllm, own = rollout.vllm, not rollout.vllm.addresses
+        vllm = rollout.vllm
+        launches = not vllm.addresses
         if vllm.weights == "ipc" and self.world.device.type != "cuda":
             raise UserError("`ipc` needs a GPU", where="rollout.vllm.weights", fix="Set it to folder.")
         if vllm.weights != "nccl":
-            far = any(urlsplit(url).hostname not in (None, *LOOPBACK) for url in vllm.addresses)
-            self._scratch = Scratch(weights_size(policy), self.config.output if far else None)
+            remote = any(urlsplit(url).hostname not in (None, *LOOPBACK) for url in vllm.addresses)
+            self._scratch = Scratch(weights_size(policy), self.config.output if remote else None)
         if vllm.weights == "auto":
-            shared = own and self.world.device.type == "cuda"
+            shared = launches and self.world.device.type == "cuda"
             vllm = vllm.model_copy(update={"weights": "ipc" if shared else "folder"})
-        if own:
-            beside = server_arguments(
-                self.config, policy, self.world.device
-            )  # a divided policy comes here as a copy on the CPU
-            self._sleeps = "--enable-sleep-mode" in beside
-            vllm = vllm.model_copy(update={"arguments": (*beside, *vllm.arguments)})  # the user's come later and win
+        if launches:
+            # A sharded policy arrives as a copy on the CPU, so the device is passed separately.
+            defaults = server_arguments(self.config, policy, self.world.device)
+            self._sleeps = "--enable-sleep-mode" in defaults
+            vllm = vllm.model_copy(update={"arguments": (*defaults, *vllm.arguments)})  # the user's come last and win
         self._server = server = VllmServer(
             vllm,
             "",
@@ -114,25 +117,28 @@ class PolicyServer:
             self.tokenizer.decode,
             compute=policy.backbone.compute,
             cache_bytes=cache_size(rollout.cache_gb, CPU),
-            say=self._say,
+            say=self._warn,
         )
-        if own:
+        if launches:
             assert self._scratch is not None
-            self._say("Starting vLLM with the policy; this may take minutes")
+            self._warn("Starting vLLM with the policy; this may take minutes")
             if self.world.size > 1:
-                line = "One vLLM server samples for all {n} processes, which wait for it. cluster.samplers gives it GPUs of its own."
-                self._say(t(line, self.world.size))
+                line = (
+                    "One vLLM server samples for all {n} processes, which wait for it. "
+                    "cluster.samplers gives it GPUs of its own."
+                )
+                self._warn(t(line, self.world.size))
             server.start_with(policy, self.tokenizer, self._scratch.path)
             self._step = step
         return server
 
     def rest(self) -> None:
-        """Leave the GPU's memory to the training, where the server shares it."""
+        """Put a colocated server to sleep, which frees its GPU memory for training."""
         if self._server is not None and self._sleeps:
             self._server.sleep()
             self._step = None  # it has dropped the weights
 
-    def _say(self, line: str) -> None:
+    def _warn(self, line: str) -> None:
         self.console.print(line, soft_wrap=True, style="yellow", markup=False)
 
     def close(self) -> None:
@@ -144,11 +150,11 @@ class PolicyServer:
 
 
 MEMORY = Path("/dev/shm")
-"""Where Linux keeps files in memory."""
+"""Linux's in-memory file system."""
 
 
 class Scratch:
-    """The folder `path` until `close`, for `size` bytes at a time; below `near` if given, where servers on other machines see it."""
+    """A temporary folder for `size` bytes of weights, until `close`. Remote servers need it below `near`."""
 
     def __init__(self, size: int, near: str | Path | None = None) -> None:
         place = near or (MEMORY if has_room(size) else None)
@@ -164,9 +170,9 @@ class Scratch:
 
 
 def has_room(size: int) -> bool:
-    """Whether files in memory may take so many bytes and leave as many to others."""
+    """Return whether `size` bytes fit into the in-memory file system with as much again to spare."""
     try:
-        facts = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
-        return 2 * size < min(shutil.disk_usage(MEMORY).free, 1024 * int(facts["MemAvailable"].split()[0]))
+        meminfo = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
+        return 2 * size < min(shutil.disk_usage(MEMORY).free, 1024 * int(meminfo["MemAvailable"].split()[0]))
     except (OSError, KeyError, ValueError):  # not Linux, or a container without it
         return False

@@ -1,4 +1,4 @@
-"""Reads and opens what an online run needs: prompts and judges first, then the models. So mistakes show before the first step."""
+"""Setup of an online run. Prompts and judges are loaded before the models, so that errors surface early."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from preftune.data.packing.images import PromptImages, files_hash, images_of
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.judges.functions import DIALOGUE, TOKEN_IDS, columns_of
-from preftune.judges.judge import ask, check_records, open_judge
+from preftune.judges.judge import Opened, ask, check_records, open_judge
 from preftune.judges.rules import is_rule
 from preftune.language import listed, t
 from preftune.methods import SFT, Method, PolicyGradient
@@ -46,6 +46,7 @@ from preftune.training.prepared import PreparedRun
 from preftune.training.reference import RunningAverage, make_reference
 from preftune.training.responses import ShownResponses
 from preftune.training.setup import (
+    abbreviate_list,
     find_model,
     other_inputs,
     require_whole_images,
@@ -64,86 +65,81 @@ EQUAL_SCORES = (
 
 
 class OnlineRun(PreparedRun):
-    """Reinforcement learning. Prompts, judges and settings are checked before the models are loaded."""
+    """A reinforcement learning run. Prompts, judges and settings are validated before the models are loaded."""
 
     can_grow = True
 
     def __init__(self, method: Method, config: OnlineConfig, world: Processes) -> None:
         assert method.policy_gradient is not None
-        self.method, self.policy_gradient, self.config, self.world = method, method.policy_gradient, config, world
+        self.method = method
+        self.policy_gradient = method.policy_gradient
+        self.config = config
+        self.world = world
         require_settings(method, config)
-        images = (
-            not (config.environment or config.tools) or config.rollout.engine is not EngineName.vllm
-        )  # that reads prompts alone
+        # vLLM reads images only in prompts, not in the later turns of a conversation.
+        images = not (config.environment or config.tools) or config.rollout.engine is not EngineName.vllm
         splits = read_splits(
             config, prompts=not config.reads_responses, every_row=config.every_row, images=images, reads=config.reads
         )
         self.learns_from = splits.train.examples
         self.source, self.tokenizer = find_model(config)
-        critic, about_critic = (
-            find_critic(config, self.source, self.tokenizer) if self.policy_gradient.critic else (None, [])
-        )
-        hashes, self.read_as = splits.hashes | other_inputs(config), splits.read_as
+        critic = None
+        critic_notices: list[str] = []
+        if self.policy_gradient.critic:
+            critic, critic_notices = find_critic(config, self.source, self.tokenizer)
+        hashes = splits.hashes | other_inputs(config)
+        self.read_as = splits.read_as
         if critic is not None and critic is not self.source:
             hashes[f"critic {critic.name}"] = load.fingerprint(critic)
         prompts, held_out, notices = usable_prompts(splits, self.tokenizer, config)
-        if not config.callbacks:  # these may add metrics
+        if not config.callbacks:  # callbacks may add metrics
             require_metric(config, metrics_of(config))
         self.environment = open_environment(config)
         if self.environment is not None:
             self.environment.require_readable_calls(self.tokenizer.template)
-            prompts, held_out = map(self.environment.with_tools, (prompts, held_out))
+            prompts = self.environment.with_tools(prompts)
+            held_out = self.environment.with_tools(held_out)
         window = window_of(self.source, config.rollout.engine)
         self.prompts, too_long = fitting(prompts, self.tokenizer, config, window)
-        self.held_out, held_out_too_long = fitting(held_out, self.tokenizer, config, window) if held_out else ([], [])
+        self.held_out, held_out_too_long = fitting(held_out, self.tokenizer, config, window)
         self.compute = compute_dtype(config.precision, world.device)
-        about_prompts = self.choose_prompts()
-        tried = answered(
-            self.prompts[0], self.tokenizer, self.environment, config.max_length - config.rollout.max_new_tokens
-        )
-        self.judges = open_judges(config, self.compute, world.device, tried, [*self.prompts, *self.held_out])
-        pretraining, text_hashes = (
-            read_pretraining(config, self.source, self.tokenizer) if config.pretraining else (None, {})
-        )
-        seen = [
-            images_of(self.tokenizer.encode_prompt(example.prompt, example.tools))
-            for example in (*self.prompts, *self.held_out)
+        notices += [*too_long, *held_out_too_long, *self.choose_prompts(), *critic_notices]
+        all_prompts = [*self.prompts, *self.held_out]
+        longest_prompt = config.max_length - config.rollout.max_new_tokens
+        trial = answered(self.prompts[0], self.tokenizer, self.environment, longest_prompt)
+        self.judges = open_judges(config, self.compute, world.device, trial, all_prompts)
+        pretraining = None
+        if config.pretraining:
+            pretraining, pretraining_hashes = read_pretraining(config, self.source, self.tokenizer)
+            hashes |= pretraining_hashes
+        prompt_images = [
+            images_of(self.tokenizer.encode_prompt(example.prompt, example.tools)) for example in all_prompts
         ]
-        require_whole_images(config, seen)
+        require_whole_images(config, prompt_images)
         self.learner = make_learner(
-            self.policy_gradient, config, world, self.source, critic, pretraining, self.compute, seen
+            self.policy_gradient, config, world, self.source, critic, pretraining, self.compute, prompt_images
         )
-        for record in pretraining.records if pretraining else ():
-            self.learner.actor.backbone.require_positions(
-                len(record.prompt) + max(map(len, record.responses)), record.where
-            )
-        about_judges = [notice for judge in self.judges.everyone for notice in judge.notices]
-        about_model = self.learner.actor.backbone.notices
-        self.notices = [
-            *notices,
-            *too_long,
-            *held_out_too_long,
-            *about_prompts,
-            *about_critic,
-            *about_judges,
-            *about_model,
-        ]
+        backbone = self.learner.actor.backbone
+        if pretraining:
+            for record in pretraining.records:
+                backbone.require_positions(len(record.prompt) + max(map(len, record.responses)), record.where)
+        for judge in self.judges.everyone:
+            notices += judge.notices
+        self.notices = [*notices, *backbone.notices]
         self.example = prompt_as_read(self.tokenizer, self.prompts[0])
-        self.hashes, self.model_hash = (
-            hashes
-            | text_hashes
-            | files_hash(seen)
-            | self.judges.inputs
-            | (self.environment.code if self.environment else {}),
-            load.fingerprint(self.source),
-        )
+        hashes |= files_hash(prompt_images)
+        hashes |= self.judges.inputs
+        if self.environment:
+            hashes |= self.environment.code
+        self.hashes = hashes
+        self.model_hash = load.fingerprint(self.source)
 
     def choose_prompts(self) -> list[str]:
-        """Leave out prompts that the method cannot use, before a model is loaded; returns lines about them."""
+        """Drop the prompts that the method cannot use, before a model is loaded, and return notices about them."""
         return []
 
     def check(self) -> Iterator[Line]:
-        """What was checked before."""
+        """Yield the results of the validation during setup."""
         yield Line("prompts", True, t("{n} to train on, {held_out} held out", len(self.prompts), len(self.held_out)))
         yield Line("judges", True, "each answers for a response to the first prompt")
         yield Line(
@@ -153,7 +149,7 @@ class OnlineRun(PreparedRun):
         )
 
     def train(self, job: Job) -> None:
-        """The training loop on rollouts."""
+        """Run the training loop on rollouts."""
         say = partial(job.console.print, soft_wrap=True)
         with self.steps(job) as steps:
             responses = ShownResponses(
@@ -168,13 +164,13 @@ class OnlineRun(PreparedRun):
             if not steps.phase.scores_differed:
                 start = t("The judge taught nothing" if steps.phase.moved else "No weight changed")
                 say(t("[bold yellow]{start}: {why}[/bold yellow]", start, t(EQUAL_SCORES)))
-        critic = (
-            t(", {output}/{critic} its critic", self.config.output, CRITIC) if self.learner.actor.has_values else ""
-        )
+        critic = ""
+        if self.learner.actor.has_values:
+            critic = t(", {output}/{critic} its critic", self.config.output, CRITIC)
         say(t("Done: {output}/final is a plain Hugging Face model{critic}.", self.config.output, critic))
 
     def steps(self, job: Job) -> OnlineSteps:
-        """Where the training loop takes its steps from."""
+        """Create the step source for the training loop."""
         return OnlineSteps(
             job,
             self.config,
@@ -188,13 +184,17 @@ class OnlineRun(PreparedRun):
         )
 
     def _summary(self, steps: int) -> str:
-        """What is about to happen."""
-        config, rollout = self.config, self.config.rollout
+        """Return the summary that is printed before training."""
+        config = self.config
+        rollout = config.rollout
         weights = sum(p.numel() for p in self.learner.parameters.values()) / 1e6
-        critic = t(" with its critic") if self.learner.actor.has_values else ""
+        critic = ""
+        if self.learner.actor.has_values:
+            critic = t(" with its critic")
         return t(
-            "{title} of {model}: {steps} steps of {prompts} prompts, {responses} responses to each, sampled {rollout} prompts at a time at "
-            "temperature {temperature:g}; {all} prompts, {held_out} held out; {weights:.1f}M weights train{critic}, {type} on {device}.",
+            "{title} of {model}: {steps} steps of {prompts} prompts, {responses} responses to each, "
+            "sampled {rollout} prompts at a time at temperature {temperature:g}; {all} prompts, {held_out} held out; "
+            "{weights:.1f}M weights train{critic}, {type} on {device}.",
             t(self.method.title),
             self.source.name,
             steps,
@@ -231,7 +231,7 @@ def require_settings(method: Method, config: OnlineConfig) -> None:
 
 
 def open_environment(config: OnlineConfig) -> Environment | None:
-    """The tools and the environment of a config. Raises UserError if nothing gives a reward."""
+    """Open the config's tools and environment. Raises UserError if nothing provides a reward."""
     limits = Limits(config.max_turns, config.tool_timeout, config.conversation_timeout or math.inf)
     environment = Environment.open(config.environment, config.tools, limits)
     if environment is not None and config.judge.use == "environment" and not environment.rewards:
@@ -243,9 +243,9 @@ def open_environment(config: OnlineConfig) -> Environment | None:
 def fitting(
     prompts: list[Example], tokenizer: ChatTokenizer, config: OnlineConfig, window: float
 ) -> tuple[list[Example], list[str]]:
-    """The prompts that fit into `max_length` with a whole response, and leave some of the model's `window` for one.
+    """Keep the prompts that fit `max_length` with a full response and leave room for one in the model's `window`.
 
-    The second value is a notice about the others. Raises UserError if none fits.
+    Returns them, and a notice about the dropped ones. Raises UserError if there are prompts and none fits.
     """
     longest = config.max_length - config.rollout.max_new_tokens
     why = t(
@@ -253,17 +253,15 @@ def fitting(
     )
     fix = "Raise it, or lower rollout.max_new_tokens."
     if longest >= window:
-        longest, why, fix = (
-            int(window) - 1,
-            t("they fill the {window} tokens that the model can read", window),
-            "Take shorter prompts.",
-        )
+        longest = int(window) - 1
+        why = t("they fill the {window} tokens that the model can read", window)
+        fix = "Take shorter prompts."
     short = [example for example in prompts if len(tokenizer.encode_prompt(example.prompt, example.tools)) <= longest]
     if len(short) == len(prompts):
         return prompts, []
     kept = {id(example) for example in short}
     where = [example.where for example in prompts if id(example) not in kept]
-    places = ", ".join(where[:3]) + (" ..." if len(where) > 3 else "")
+    places = abbreviate_list(where)
     what = t("{n} of {all} prompts are left out: {why}: {places}", len(where), len(prompts), why, places)
     if not short:
         raise UserError(what, where="max_length", fix=fix)
@@ -273,34 +271,36 @@ def fitting(
 def open_judges(
     config: OnlineConfig, compute: torch.dtype, device: torch.device, answered: Example, prompts: Sequence[Example]
 ) -> Judges:
-    """The judges; each has checked all `prompts`, and has scored the `answered` prompt once."""
+    """Open the judges. Each validates all `prompts` and scores the `answered` prompt as a trial."""
     sizes = {"max_length": config.max_length, "tokens_per_microbatch": config.tokens_per_microbatch}
-    opened = lambda one: open_judge(one, compute=compute, device=device, **sizes, any_length=True)
-    weights = (
-        config.judge.weights if config.constraint is None else {**config.judge.weights, config.constraint.part: 0.0}
-    )
-    judge = opened(
-        config.judge.model_copy(update={"weights": weights})
-    )  # the cost isn't part of the score in the metrics
-    part = lambda dense: JudgeConfig.model_validate(
-        {"use": dense.use, "options": dense.options, "endpoint": dense.endpoint}
-    )
-    judges = Judges(
-        judge,
-        {name: opened(part(one)) for name, one in config.dense.items()},
-        opened(config.gold) if config.gold else None,
-    )
+
+    def open_configured(judge_config: JudgeConfig) -> Opened:
+        return open_judge(judge_config, compute=compute, device=device, **sizes, any_length=True)
+
+    weights = config.judge.weights
+    if config.constraint is not None:  # the cost is not part of the score in the metrics
+        weights = {**weights, config.constraint.part: 0.0}
+    judge = open_configured(config.judge.model_copy(update={"weights": weights}))
+    dense_judges = {}
+    for name, dense in config.dense.items():
+        settings = {"use": dense.use, "options": dense.options, "endpoint": dense.endpoint}
+        dense_judges[name] = open_configured(JudgeConfig.model_validate(settings))
+    gold = open_configured(config.gold) if config.gold else None
+    judges = Judges(judge, dense_judges, gold)
     columns = columns_of(prompts)
     for function in judges.functions:
         function.columns |= columns
-    for one in judges.everyone:
-        check_records(one.judge, prompts)
-        ask(one.judge, [answered])
+    for opened in judges.everyone:
+        check_records(opened.judge, prompts)
+        ask(opened.judge, [answered])
     return judges
 
 
 def answered(prompt: Example, tokenizer: ChatTokenizer, environment: Environment | None, longest: int) -> Example:
-    """The prompt with a response to try the judges on, and the environment. Raises UserError if that takes too long or says too much."""
+    """Return the prompt with a trial response for the judges, after passing it through the environment.
+
+    Raises UserError if the environment times out or makes the prompt too long.
+    """
     response = Response("I do not know.")
     record = tokenizer.encode(replace(prompt, responses=(response,)), None)
     assert not isinstance(record, str)
@@ -309,8 +309,8 @@ def answered(prompt: Example, tokenizer: ChatTokenizer, environment: Environment
     if environment is not None:
         conversation = Conversation(0, 0, Session(environment, prompt, 0), record.prompt.tolist())
         conversation.begin(tokenizer, longest)
-        nothing = np.zeros(len(ids))
-        conversation.hear(Sample(0, 0, tuple(ids), "stop", nothing, nothing), tokenizer, longest=0)
+        logprobs = np.zeros(len(ids))
+        conversation.hear(Sample(0, 0, tuple(ids), "stop", logprobs, logprobs), tokenizer, longest=0)
         if why := conversation.session.lost:
             raise UserError(why, where=prompt.where, fix="Let it do less, or raise `tool_timeout` or `max_length`.")
         meta[DIALOGUE] = vars(conversation.sample().dialogue)
@@ -320,24 +320,18 @@ def answered(prompt: Example, tokenizer: ChatTokenizer, environment: Environment
 def read_pretraining(
     config: OnlineConfig, source: load.ModelSource, tokenizer: ChatTokenizer
 ) -> tuple[Pretraining, dict[str, str]]:
-    """The records for the supervised loss, and the hashes of their files. They are read as the prompts are, or as their section says."""
-    assert config.pretraining is not None
-    own = {
-        name: getattr(config.pretraining.data, name)
-        for name in ("template", "system")
-        if config.pretraining.data.changed(name)
-    }
-    if own:
-        tokenizer = training_tokenizer(source, config.model_copy(update={"data": config.data.model_copy(update=own)}))
-    data = read(config.pretraining.data)
+    """Return the PPO-ptx records and their files' hashes. They are rendered like the prompts unless configured."""
+    section = config.pretraining
+    assert section is not None
+    overrides = {name: getattr(section.data, name) for name in ("template", "system") if section.data.changed(name)}
+    if overrides:
+        overridden = config.model_copy(update={"data": config.data.model_copy(update=overrides)})
+        tokenizer = training_tokenizer(source, overridden)
+    data = read(section.data)
     assert SFT.loss is not None
     require(SFT, SFT.options(), data.examples, "pretraining.data")
-    texts = tokenise(
-        data, tokenizer, SFT.loss, SFT.options(), config.max_length, on_error=config.pretraining.data.on_error
-    )
-    return Pretraining(
-        texts.tokenized, config.pretraining.weight, config.pretraining.prompts_per_step, config.seed
-    ), texts.hashes
+    texts = tokenise(data, tokenizer, SFT.loss, SFT.options(), config.max_length, on_error=section.data.on_error)
+    return Pretraining(texts.tokenized, section.weight, section.prompts_per_step, config.seed), texts.hashes
 
 
 def make_learner(
@@ -350,9 +344,9 @@ def make_learner(
     compute: torch.dtype,
     images: Sequence[PromptImages | None] = (),
 ) -> OnlineLearner:
-    """What trains the policy, with its critic and its reference model. A separate critic starts from `critic_source`.
+    """Load the policy, the critic and the reference model, and create their learner.
 
-    `images` are those of the prompts.
+    A separate critic starts from `critic_source`. `images` are those of the prompts.
     """
     options = config.method
     seed_everything(config.seed)
@@ -362,7 +356,9 @@ def make_learner(
         opening: dict[str, Any] = {"compute": compute, "device": device, "lora": config.lora}
         opening["recompute_activations"] = config.gradient_checkpointing
         policy = open_policy(source, **opening)
-        critic = open_reward_model(critic_source, new_head="zero", **opening) if critic_source else None
+        critic = None
+        if critic_source:
+            critic = open_reward_model(critic_source, new_head="zero", **opening)
         for model in filter(None, (policy, critic)):
             prove_images(model.backbone, images)
         if critic is not None and critic.head.out_features > 1:
@@ -388,22 +384,23 @@ def make_learner(
     )
     if policy_gradient.critic:
         learner.critic_warmup = options.critic_warmup
-        learner.critic_lr_scale = (options.critic_lr / config.lr) if options.critic_lr else 9.0
+        learner.critic_lr_scale = 9.0
+        if options.critic_lr:
+            learner.critic_lr_scale = options.critic_lr / config.lr
+    policy_parameters = {name: p for name, p in learner.parameters.items() if name.startswith("backbone.")}
     if config.average is not None:
-        learner.average = RunningAverage(
-            {name: p for name, p in learner.parameters.items() if name.startswith("backbone.")}, config.average
-        )
+        learner.average = RunningAverage(policy_parameters, config.average)
     if config.has_reference:
-        own = {name: p for name, p in learner.parameters.items() if name.startswith("backbone.")}
-        learner.reference = make_reference(config, actor, own, world)
+        learner.reference = make_reference(config, actor, policy_parameters, world)
     return learner
 
 
 def find_critic(
     config: OnlineConfig, policy: load.ModelSource, tokenizer: ChatTokenizer
 ) -> tuple[load.ModelSource | None, list[str]]:
-    """The model that a separate critic starts from, and a notice if that isn't the reward model in `judge`."""
-    wanted, judge = config.method.critic, config.judge
+    """Return the model that a separate critic starts from, and a notice if that is not the judge's reward model."""
+    wanted = config.method.critic
+    judge = config.judge
     if wanted == "shared":
         return None, []
     if wanted not in ("auto", "policy"):
@@ -420,16 +417,15 @@ def find_critic(
         return policy, [
             t("The critic starts as a copy of the policy: {judge} reads texts in both directions.", judge.use)
         ]
-    heads = load.read_config(source.plain).num_labels if source.base is None else 1
-    why = (
-        "{judge} has another tokenizer"
-        if not load.same_tokens(source, tokenizer)
-        else "{judge} has several heads"
-        if heads > 1
-        else ""
-    )
-    if not why and source.base is None and scoring_of(load.read_config(source.plain), heads).steps:
+    heads = 1
+    if source.base is None:
+        heads = load.read_config(source.plain).num_labels
+    if not load.same_tokens(source, tokenizer):
+        why = "{judge} has another tokenizer"
+    elif heads > 1:
+        why = "{judge} has several heads"
+    elif source.base is None and scoring_of(load.read_config(source.plain), heads).steps:
         why = "{judge} scores steps, not what is still to come"
-    return (
-        (policy, [t("The critic starts as a copy of the policy: {why}.", t(why, judge.use))]) if why else (source, [])
-    )
+    else:
+        return source, []
+    return policy, [t("The critic starts as a copy of the policy: {why}.", t(why, judge.use))]

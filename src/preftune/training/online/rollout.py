@@ -1,7 +1,8 @@
-"""Rollouts: their scored responses, the records that their steps train on, and the folders `rollouts/R/` that keep both.
+"""The rollout buffer: scored responses, the records that steps train on, and the folders `rollouts/R/` that store both.
 
-`samples.jsonl` and `scores*.jsonl` are written as responses and scores come, then `rollout.safetensors`, on which the steps train (it has
-log-probabilities of weights that are gone after the first step). `shown.json` has some responses to read. So an interrupted run continues.
+`samples.jsonl` and `scores*.jsonl` are written incrementally. `rollout.safetensors` follows, with what the steps train
+on, including log-probabilities under weights that are gone after the first step. So an interrupted run can resume.
+`shown.json` holds example responses.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from preftune.training.environments.conversations import transcript
 
 FILE = "rollout.safetensors"
 EARLIER_FILE = "experience.safetensors"
-"""Its name in release a55290e, which also had other names for what is in it."""
+"""The file's name in release a55290e, which also used other keys."""
 SHOWN = "shown.json"
 _EARLIER = {
     "figures": "metrics",
@@ -44,10 +45,10 @@ _EARLIER = {
 
 @dataclass(frozen=True)
 class Judged:
-    """One prompt's responses with their scores, as text (`example`) and as tokens (`record`).
+    """A group: one prompt's responses with their scores, as text (`example`) and as tokens (`record`).
 
-    The record's `scores` [N] are NaN where the judge could not score; `ratings` has those of its parts. `token_values` has the sampler's
-    log-probabilities, and `segment_rewards`, NaN on tokens that end no segment.
+    The record's `scores` [N] are NaN where the judge could not score, and `ratings` holds the scores of its parts.
+    `token_values` holds the sampler's log-probabilities and `segment_rewards`, NaN on tokens that end no segment.
     """
 
     example: Example
@@ -62,113 +63,126 @@ class Judged:
 
 @dataclass(frozen=True)
 class Rollout:
-    """What a rollout's steps train on, and its metrics."""
+    """The records that a rollout's steps train on, and its metrics."""
 
     records: list[TokenizedRecord]
     metrics: dict[str, float]
     prompts_taken: int
-    """Prompts that were sampled for it, including those that were replaced."""
+    """Number of prompts that were sampled for it, including those that dynamic sampling replaced."""
 
     def save(self, path: Path) -> None:
-        """Write it to `path`, completely or not at all."""
-        flat = lambda parts: torch.from_numpy(np.concatenate([np.asarray(p) for p in parts]))
-        responses = [r for t in self.records for r in t.responses]
+        """Write the rollout to `path` atomically."""
+        records = self.records
+        responses = [response for record in records for response in record.responses]
+        weights = [np.ones(len(record.responses)) if record.weights is None else record.weights for record in records]
         tensors = {
-            "prompt_lengths": torch.tensor([len(t.prompt) for t in self.records]),
-            "prompts": flat([t.prompt for t in self.records]),
-            "counts": torch.tensor([len(t.responses) for t in self.records]),
-            "response_lengths": torch.tensor([len(r) for r in responses]),
-            "responses": flat(responses),
-            **(
-                {"loss_mask": flat([mask for t in self.records for mask in t.loss_mask or ()])}
-                if self.records[0].loss_mask
-                else {}
-            ),
-            "finished": torch.tensor([f for t in self.records for f in t.finished]),
-            "scores": flat([t.scores for t in self.records]),
-            "weights": flat([np.ones(len(t.responses)) if t.weights is None else t.weights for t in self.records]),
-            **_taught(self.records),
-            **{
-                f"tokens/{name}": flat([v for t in self.records for v in t.token_values[name]])
-                for name in self.records[0].token_values
-            },
+            "prompt_lengths": torch.tensor([len(record.prompt) for record in records]),
+            "prompts": _concatenate(record.prompt for record in records),
+            "counts": torch.tensor([len(record.responses) for record in records]),
+            "response_lengths": torch.tensor([len(response) for response in responses]),
+            "responses": _concatenate(responses),
+            "finished": torch.tensor([finished for record in records for finished in record.finished]),
+            "scores": _concatenate(record.scores for record in records),
+            "weights": _concatenate(weights),
+            **_taught(records),
         }
-        facts = {
-            "names": [[t.id, t.where] for t in self.records],
+        if records[0].loss_mask:
+            tensors["loss_mask"] = _concatenate(mask for record in records for mask in record.loss_mask or ())
+        for name in records[0].token_values:
+            tensors[f"tokens/{name}"] = _concatenate(
+                values for record in records for values in record.token_values[name]
+            )
+        metadata = {
+            "names": [[record.id, record.where] for record in records],
             "metrics": self.metrics,
             "prompts_taken": self.prompts_taken,
         }
         with explained("saving a rollout", path):
-            replace_file(path, save(tensors, {"facts": json.dumps(facts)}))
+            replace_file(path, save(tensors, {"facts": json.dumps(metadata)}))
 
     @classmethod
     def load(cls, path: Path) -> Rollout:
-        """What `save` wrote."""
+        """Read a rollout that `save` wrote."""
         with explained("reading a rollout", path), safe_open(path, "pt") as file:
-            facts = {_EARLIER.get(name, name): fact for name, fact in json.loads(file.metadata()["facts"]).items()}
-            arrays = {_EARLIER.get(name, name): file.get_tensor(name).numpy() for name in file.keys()}  # noqa: SIM118  (no mapping)
-        counts, lengths = arrays["counts"], arrays["response_lengths"]
+            metadata = {_EARLIER.get(name, name): value for name, value in json.loads(file.metadata()["facts"]).items()}
+            keys = file.keys()
+            arrays = {_EARLIER.get(name, name): file.get_tensor(name).numpy() for name in keys}
+        lengths = arrays["response_lengths"]
         prompts = split(arrays["prompts"], arrays["prompt_lengths"])
-        responses, owners = split(arrays["responses"], lengths), split(np.arange(len(lengths)), counts)
-        masks = split(arrays["loss_mask"], lengths) if "loss_mask" in arrays else None
-        taught = (
-            split(arrays["teacher_prompts"], arrays["teacher_lengths"])
-            if "teacher_prompts" in arrays
-            else [None] * len(prompts)
-        )
-        written = lengths if masks is None else [int(mask.sum()) for mask in masks]
+        responses = split(arrays["responses"], lengths)
+        groups = split(np.arange(len(lengths)), arrays["counts"])
+        masks = None
+        loss_lengths = lengths
+        if "loss_mask" in arrays:
+            masks = split(arrays["loss_mask"], lengths)
+            loss_lengths = [int(mask.sum()) for mask in masks]
+        teacher_prompts: Sequence[np.ndarray | None] = [None] * len(prompts)
+        if "teacher_prompts" in arrays:
+            teacher_prompts = split(arrays["teacher_prompts"], arrays["teacher_lengths"])
         tokens = {
-            name.removeprefix("tokens/"): split(values, written)
+            name.removeprefix("tokens/"): split(values, loss_lengths)
             for name, values in arrays.items()
             if name.startswith("tokens/")
         }
         records = []
-        for prompt, own, seen, (name, where) in zip(prompts, owners, taught, facts["names"], strict=True):
+        for prompt, rows, teacher_prompt, (name, where) in zip(
+            prompts, groups, teacher_prompts, metadata["names"], strict=True
+        ):
             record = TokenizedRecord(
                 name,
                 where,
                 prompt,
-                tuple(responses[r] for r in own),
-                tuple(arrays["finished"][own].tolist()),
-                arrays["scores"][own],
-                np.zeros((len(own), len(own))),
-                weights=arrays["weights"][own],
-                loss_mask=None if masks is None else tuple(masks[r] for r in own),
-                token_values={key: tuple(values[r] for r in own) for key, values in tokens.items()},
-                teacher_prompt=seen,
+                _select_rows(responses, rows),
+                tuple(arrays["finished"][rows].tolist()),
+                arrays["scores"][rows],
+                np.zeros((len(rows), len(rows))),
+                weights=arrays["weights"][rows],
+                loss_mask=None if masks is None else _select_rows(masks, rows),
+                token_values={key: _select_rows(values, rows) for key, values in tokens.items()},
+                teacher_prompt=teacher_prompt,
             )
             records.append(record)
-        return cls(records, facts["metrics"], facts["prompts_taken"])
+        return cls(records, metadata["metrics"], metadata["prompts_taken"])
+
+
+def _concatenate(parts: Iterable[Any]) -> Tensor:
+    return torch.from_numpy(np.concatenate([np.asarray(part) for part in parts]))
+
+
+def _select_rows(arrays: Sequence[np.ndarray], rows: Iterable[int]) -> tuple[np.ndarray, ...]:
+    return tuple(arrays[row] for row in rows)
 
 
 def _taught(records: Sequence[TokenizedRecord]) -> dict[str, Tensor]:
-    """What the teacher reads before the responses, where that is something else than the student."""
+    """Return the tensors that store the teacher's prompts, if any differs from the student's."""
     if all(record.teacher_prompt is None for record in records):
         return {}
     prompts = [record.prompt if record.teacher_prompt is None else record.teacher_prompt for record in records]
     return {
         "teacher_prompts": torch.from_numpy(np.concatenate(prompts)),
-        "teacher_lengths": torch.tensor([len(p) for p in prompts]),
+        "teacher_lengths": torch.tensor([len(prompt) for prompt in prompts]),
     }
 
 
 @dataclass(frozen=True)
 class RolloutFiles:
-    """The rollouts below `root`, by their number from 1 on. Only the first process writes."""
+    """The rollout folders below `root`, numbered from 1. Only rank 0 writes."""
 
     root: Path
     world: Processes
 
     def folder(self, number: int, attempt: int = 0) -> Path:
-        """Where rollout `number` keeps its samples; those that replace others have folders of their own."""
-        return self.root / str(number) / str(attempt) if attempt else self.root / str(number)
+        """Return the folder of rollout `number`. Each resampling `attempt` has a subfolder."""
+        if attempt:
+            return self.root / str(number) / str(attempt)
+        return self.root / str(number)
 
     def has(self, number: int) -> bool:
-        """Whether the rollout is on disk."""
+        """Return whether the rollout is on disk."""
         return bool(self.world.share(any((self.folder(number) / name).exists() for name in (FILE, EARLIER_FILE))))
 
     def load_or_make(self, number: int, make: Callable[[], Rollout]) -> Rollout:
-        """The rollout on disk; else what `make` returns, which is kept there."""
+        """Load the rollout from disk, or else create it with `make` and save it."""
         folder = self.folder(number)
         path = folder / (EARLIER_FILE if (folder / EARLIER_FILE).exists() else FILE)
         if self.has(number):
@@ -182,14 +196,17 @@ class RolloutFiles:
         return shared
 
     def show(self, number: int, judged: Sequence[Judged], every: int | None) -> None:
-        """Save some responses of every so many rollouts, for people to read."""
+        """Save example responses of one in `every` rollouts."""
         if not self.world.first or every is None or (number - 1) % every:
             return
         rows = []
-        for responses in judged:
-            example, record = responses.example, responses.record
+        for group in judged:
+            example = group.example
+            record = group.record
             for response, ids, finished in zip(example.responses, record.responses, record.finished, strict=True):
-                text = transcript(response.meta[DIALOGUE]["messages"]) if DIALOGUE in response.meta else response.text
+                text = response.text
+                if DIALOGUE in response.meta:
+                    text = transcript(response.meta[DIALOGUE]["messages"])
                 row = {"prompt": example.plain_prompt, "response": text, "score": response.score, "tokens": len(ids)}
                 rows.append({**row, "finish": "stop" if finished else "length"})
         replace_file(
@@ -197,7 +214,7 @@ class RolloutFiles:
         )
 
     def tidy(self, needed: Collection[int]) -> None:
-        """Remove the files of rollouts before the newest of the `needed` ones, but not those of needed ones and not `shown.json`."""
+        """Delete rollouts that are older than the latest `needed` one and not needed, except their `shown.json`."""
         for folder in self._folders():
             if int(folder.name) < max(needed) and int(folder.name) not in needed:
                 for inside in folder.iterdir():
@@ -209,9 +226,9 @@ class RolloutFiles:
                     folder.rmdir()
 
     def drop_after(self, number: int, *, asynchronous: bool) -> None:
-        """Remove what later weights than those of rollout `number` made: they are in no checkpoint.
+        """Delete what weights newer than those of rollout `number` produced, since no checkpoint has those weights.
 
-        Of the next rollout `asynchronous` samples stay, which are older, and their scores.
+        The next rollout's `asynchronous` samples and their scores are kept, because they come from older weights.
         """
         for folder in self._folders():
             if int(folder.name) == number + 1 and asynchronous:
@@ -224,43 +241,46 @@ class RolloutFiles:
                 shutil.rmtree(folder)
 
     def _folders(self) -> list[Path]:
-        return [folder for folder in self.root.glob("*") if folder.name.isdigit()] if self.world.first else []
+        if not self.world.first:
+            return []
+        return [folder for folder in self.root.glob("*") if folder.name.isdigit()]
 
 
 def _to_read(rows: Sequence[dict[str, Any]], seed: int) -> list[dict[str, Any]]:
-    """The worst, the best and three random ones of scored responses, each with `which` it is."""
-    order = sorted((row for row in rows if row["score"] is not None), key=lambda row: row["score"])
+    """Return the worst, the best and three random responses, each labelled by `which`."""
+    scored = [row for row in rows if row["score"] is not None]
+    order = sorted(scored, key=lambda row: row["score"])
     chosen = [("worst", order[0]), ("best", order[-1])] if order else []
-    random = np.random.default_rng(seed).permutation(len(rows))[:3]
-    return [{"which": name, **row} for name, row in (*chosen, *(("random", rows[i]) for i in random))]
+    chosen += [("random", rows[i]) for i in np.random.default_rng(seed).permutation(len(rows))[:3]]
+    return [{"which": name, **row} for name, row in chosen]
 
 
-# --- numbers of tokens ---------------------------------------------------------------------------------------------------------
+# --- per-token values ---
 
 
 def split(values: np.ndarray, lengths: Iterable[int]) -> list[np.ndarray]:
-    """Consecutive parts of these lengths."""
+    """Split `values` into consecutive parts of these lengths."""
     return np.split(values, np.cumsum(list(lengths))[:-1])
 
 
 def written(records: Sequence[TokenizedRecord]) -> list[np.ndarray]:
-    """The token ids that the model wrote in each response."""
-    masks = [mask for record in records for mask in record.loss_mask or [slice(None)] * len(record.responses)]
-    return [
-        response[mask]
-        for mask, response in zip(masks, (r for record in records for r in record.responses), strict=True)
-    ]
+    """Return the token ids that the model generated in each response, without those of tools and the environment."""
+    generated = []
+    for record in records:
+        masks: Sequence[Any] = record.loss_mask or [slice(None)] * len(record.responses)
+        generated += [response[mask] for response, mask in zip(record.responses, masks, strict=True)]
+    return generated
 
 
 def longest_turns(record: TokenizedRecord) -> list[int]:
-    """Tokens of each response's longest turn. `max_new_tokens` is the limit of a turn, not of a conversation."""
+    """Return the length of each response's longest turn. `max_new_tokens` limits a turn, not a conversation."""
     masks = record.loss_mask or [np.ones(len(response), dtype=bool) for response in record.responses]
     edges = [np.flatnonzero(np.diff(mask.astype(int), prepend=0, append=0)) for mask in masks]
-    return [int((each[1::2] - each[::2]).max(initial=0)) for each in edges]
+    return [int((bounds[1::2] - bounds[::2]).max(initial=0)) for bounds in edges]
 
 
 def padded(records: Sequence[TokenizedRecord], name: str) -> Tensor:
-    """[R, T] float64: the numbers of this name of all responses' tokens, 0 after the last token."""
+    """Return the per-token values `name` of all responses as a zero-padded [R, T] float64 tensor."""
     rows = [
         torch.from_numpy(np.asarray(values, dtype=np.float64))
         for record in records
@@ -270,7 +290,7 @@ def padded(records: Sequence[TokenizedRecord], name: str) -> Tensor:
 
 
 def token_mask(records: Sequence[TokenizedRecord]) -> Tensor:
-    """[R, T] True for tokens that the model wrote, False for padding."""
+    """Return an [R, T] mask that is True for generated tokens and False for padding."""
     lengths = torch.tensor([record.loss_tokens(n) for record in records for n in range(len(record.responses))])
     return torch.arange(int(lengths.max())) < lengths.unsqueeze(1)
 
@@ -278,9 +298,10 @@ def token_mask(records: Sequence[TokenizedRecord]) -> Tensor:
 def with_token_values(
     records: Sequence[TokenizedRecord], drop: Collection[str] = (), **values: Tensor | None
 ) -> list[TokenizedRecord]:
-    """The records with more numbers per token, from [R, T] tensors by name (None is skipped), and without those in `drop`."""
+    """Add per-token values from named [R, T] tensors (None is skipped) to the records, and remove those in `drop`."""
     arrays = {name: tensor.double().numpy() for name, tensor in values.items() if tensor is not None}
-    changed, row = [], 0
+    changed = []
+    row = 0
     for record in records:
         token_values = {name: numbers for name, numbers in record.token_values.items() if name not in drop}
         for name, array in arrays.items():

@@ -1,4 +1,4 @@
-"""Samples the responses of a rollout, with the built-in engine or a vLLM server, and keeps them on disk as they come."""
+"""Rollout generation with the built-in engine or vLLM, synchronous or asynchronous, journaled to disk as it goes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import copy
 import json
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -24,7 +24,7 @@ from preftune.language import t
 from preftune.models.policy import LanguageModel
 from preftune.runs.distributed import Processes
 from preftune.runs.durable import failpoint
-from preftune.runs.progress import meter
+from preftune.runs.progress import Meter, meter
 from preftune.sampling.draw import Sampler
 from preftune.sampling.engine import Engine, cache_size
 from preftune.sampling.journal import Journal
@@ -37,15 +37,15 @@ from preftune.training.online.policy_server import PolicyServer
 from preftune.training.sharding import in_one_piece, is_sharded
 
 AT_ONCE = 256
-"""Responses that are sampled together and written together: what is lost if the run is killed. On a GPU four times as many, for a token
-takes hardly longer there."""
+"""Number of responses that are sampled and written together, and so lost if the run is killed. A GPU takes four times
+as many, since a token takes hardly longer there."""
 
 
 @dataclass(frozen=True)
 class RolloutRequest:
-    """`n` responses to each of these prompts, for a rollout with the weights after `step` steps; the file `path` keeps them as they come.
+    """A request for `n` responses to each of `prompts`, with the weights after `step` steps, journaled to `path`.
 
-    `first` is how many prompts of the rollout came before: a prompt that occurs twice in a rollout gets different responses.
+    `first` counts the rollout's preceding prompts, so that a prompt that occurs twice gets different responses.
     """
 
     path: Path
@@ -59,9 +59,9 @@ class RolloutRequest:
 
 @dataclass
 class RolloutSampler:
-    """Samples responses to the run's prompts: `examples`, which are `encoded`. With an `environment` they are conversations.
+    """Samples responses to the run's prompts (`examples`, tokenized as `encoded`); multi-turn with an `environment`.
 
-    Each process samples its part; with vLLM the first one samples all.
+    Each process samples its part. With vLLM, rank 0 samples all.
     """
 
     config: OnlineConfig
@@ -77,21 +77,19 @@ class RolloutSampler:
     def __post_init__(self) -> None:
         self.sampling = Sampling.of(self.config, self.config.rollout.temperature)
         self.background = Background(self.policy)
-        self.server = (
-            PolicyServer(self.config, self.tokenizer, self.console, self.world)
-            if self.config.rollout.engine is EngineName.vllm
-            else None
-        )
+        self.server: PolicyServer | None = None
+        if self.config.rollout.engine is EngineName.vllm:
+            self.server = PolicyServer(self.config, self.tokenizer, self.console, self.world)
 
     def sample(self, request: RolloutRequest) -> list[list[Sample]]:
-        """The responses to each prompt, in all processes. Raises Interrupted."""
-        own = self._own(request)
-        return self._in_all_processes(lambda policy: self._sample(own, policy))
+        """Sample the responses to each prompt, and return all of them in every process. Raises Interrupted."""
+        local_request = self._local_request(request)
+        return self._in_all_processes(lambda policy: self._sample(local_request, policy))
 
     def sample_next(self, request: RolloutRequest) -> None:
-        """Start to sample in the background, with a copy of the policy as it is now; `sample` then uses what is there."""
-        own = self._own(request)
-        self.background.start(lambda policy: self._sample(own, policy, background=True))
+        """Start sampling in the background with a copy of the current policy. `sample` later reuses the results."""
+        local_request = self._local_request(request)
+        self.background.start(lambda policy: self._sample(local_request, policy, background=True))
 
     def answer(
         self,
@@ -102,63 +100,65 @@ class RolloutSampler:
         step: int,
         should_stop: Callable[[], bool],
     ) -> list[list[Sample]]:
-        """Responses to other records, whose `prompts` are token ids, in all processes; nothing is kept on disk. Raises Interrupted."""
-        places = self._places(prompts)
-        own = [prompts[place] for place in places]
+        """Sample responses to other records, whose `prompts` are token ids, without a journal. Raises Interrupted."""
+        indices = self._local_indices(prompts)
+        local_prompts = [prompts[index] for index in indices]
 
         def sample(policy: LanguageModel | None) -> list[list[Sample]]:
-            if not own:
+            if not local_prompts:
                 return []
-            engine = self._engine(policy, step, [examples[place] for place in places])
-            numbers = [
-                range(n * place, n * place + n) for place in places
-            ]  # a prompt that occurs twice gets different responses
-            samples = list(engine.generate(own, numbers, sampling, self.config.seed, should_stop=should_stop))
-            if len(samples) < n * len(own):
+            engine = self._engine(policy, step, [examples[index] for index in indices])
+            # Distinct sample numbers give different responses to a prompt that occurs twice.
+            numbers = [range(n * index, n * index + n) for index in indices]
+            samples = list(engine.generate(local_prompts, numbers, sampling, self.config.seed, should_stop=should_stop))
+            if len(samples) < n * len(local_prompts):
                 raise Interrupted
             return _by_prompt(samples, n)
 
         return self._in_all_processes(sample)
 
     def _in_all_processes(self, sample: Callable[[LanguageModel | None], list[list[Sample]]]) -> list[list[Sample]]:
-        """What `sample(policy)` returns in each process, one after the other.
+        """Call `sample(policy)` in each process and concatenate the results in rank order.
 
-        The policy is a copy of the whole if each process has only a part of it, and None where nothing is sampled.
+        A sharded policy is gathered into a full copy. It is None in processes that sample nothing.
         """
         self.background.finish()
         policy = in_one_piece(self.policy, everywhere=self.server is None, to_sample=True)
 
-        def own_part() -> list[list[Sample]]:
-            self.background.wait()  # an error of one process ends all
+        def sample_local_part() -> list[list[Sample]]:
+            self.background.wait()  # an error in one process stops all
             return sample(policy)
 
-        responses = [each for part in self.world.gather_results(own_part) for each in part]
+        responses = [group for part in self.world.gather_results(sample_local_part) for group in part]
         if self.server is not None:
             self.server.rest()
         return responses
 
-    def _places(self, prompts: Sequence[object]) -> range:
-        """Which of the prompts this process samples."""
-        places = range(len(prompts))
+    def _local_indices(self, prompts: Sequence[object]) -> range:
+        """Return the indices of the prompts that this process samples."""
+        indices = range(len(prompts))
         if self.server is None:
-            return cast(range, self.world.part(places))
-        return places if self.world.first else places[:0]
+            return cast(range, self.world.part(indices))
+        return indices if self.world.first else indices[:0]
 
-    def _own(self, request: RolloutRequest) -> RolloutRequest:
-        """This process's part of the request."""
-        places = self._places(request.prompts)
-        own = [request.prompts[place] for place in places]
-        return replace(request, path=self.world.own_file(request.path), prompts=own, first=request.first + places.start)
+    def _local_request(self, request: RolloutRequest) -> RolloutRequest:
+        """Return this process's part of the request."""
+        indices = self._local_indices(request.prompts)
+        prompts = [request.prompts[index] for index in indices]
+        path = self.world.own_file(request.path)
+        return replace(request, path=path, prompts=prompts, first=request.first + indices.start)
 
     def _sample(
         self, request: RolloutRequest, policy: LanguageModel | None, *, background: bool = False
     ) -> list[list[Sample]]:
-        """The responses to each prompt by this process alone. A signal doesn't interrupt what samples in the background.
+        """Sample the responses to each prompt in this process alone. Signals do not interrupt background sampling.
 
-        What the journal already holds is not sampled again. Responses are written AT_ONCE at a time, because their log-probabilities are
-        rounded differently beside other responses, and a resumed run must end with the same bytes.
+        Responses in the journal are not sampled again. They are written in whole batches, because log-probabilities
+        round differently next to other responses, and a resumed run must produce the same bytes.
         """
-        prompts, n, sampling = request.prompts, request.n, request.sampling
+        prompts = request.prompts
+        n = request.n
+        sampling = request.sampling
         if not prompts:
             return []
         seed = int(np.random.SeedSequence([self.config.seed, request.rollout]).generate_state(1)[0])
@@ -171,24 +171,24 @@ class RolloutSampler:
             **vars(sampling),
         }
         should_stop = (lambda: False) if background else self.should_stop
-        visible = not background and self.console.is_terminal
-        progress = (
-            meter(self.console, t("rollout {rollout}", request.rollout), n * len(prompts), 0)
-            if visible
-            else nullcontext()
-        )
-        per_part = max(1, AT_ONCE * (1 if self.world.device.type == "cpu" else 4) // n)
+        progress: AbstractContextManager[Meter | None] = nullcontext()
+        if not background and self.console.is_terminal:
+            progress = meter(self.console, t("rollout {rollout}", request.rollout), n * len(prompts), 0)
+        batch_size = AT_ONCE if self.world.device.type == "cpu" else 4 * AT_ONCE
+        per_part = max(1, batch_size // n)
         responses: list[list[Sample]] = []
         with Journal(request.path, json.loads(json.dumps(header)), replace=True) as journal, progress as bar:
             for start in range(0, len(prompts), per_part):
                 part = range(start, min(start + per_part, len(prompts)))
                 kept = [journal.done.get(str(g), {}) for g in part]
                 if all(len(lines) == n for lines in kept):
-                    responses += [[_read_line(lines[k]) for k in range(n)] for lines in kept]
+                    for lines in kept:
+                        responses.append([_read_line(lines[k]) for k in range(n)])
                     continue
                 encoded = [self.encoded[prompts[g]] for g in part]
                 numbers = [range(n * (request.first + g), n * (request.first + g + 1)) for g in part]
-                engine, samples = self._engine(policy, request.step, [self.examples[prompts[g]] for g in part]), []
+                engine = self._engine(policy, request.step, [self.examples[prompts[g]] for g in part])
+                samples = []
                 for sample in engine.generate(encoded, numbers, sampling, seed, should_stop=should_stop):
                     samples.append(sample)
                     failpoint("rollout.sample")
@@ -206,7 +206,7 @@ class RolloutSampler:
         return responses
 
     def _engine(self, policy: LanguageModel | None, step: int, examples: Sequence[Example]) -> Sampler:
-        """What samples responses to these records from the policy, whose weights are those after `step` steps."""
+        """Return an engine that samples responses to these records from the policy after `step` steps."""
         assert policy is not None
         engine: Sampler
         if self.server is not None:
@@ -225,7 +225,7 @@ class RolloutSampler:
 
 
 class Background:
-    """Samples the next rollout in a thread, with a copy of the policy, while this one is trained on."""
+    """Asynchronous rollouts: samples the next one in a thread, with a copy of the policy, while this one trains."""
 
     def __init__(self, policy: LanguageModel) -> None:
         self.policy = policy
@@ -234,7 +234,7 @@ class Background:
         self._error: BaseException | None = None
 
     def start(self, sample: Callable[[LanguageModel], object]) -> None:
-        """Call `sample` in the thread, with a copy of the policy as it is now."""
+        """Call `sample` in the thread, with a copy of the current policy."""
         self.wait()
         self._copy_weights()
         self._thread = threading.Thread(target=self._run, args=(sample,), name="next-rollout", daemon=True)
@@ -250,8 +250,8 @@ class Background:
             self.copy = LanguageModel(model, compute=self.policy.backbone.compute, packed=self.policy.backbone.packed)
             self.copy.requires_grad_(False)
             return
-        for ours, theirs in zip(self.copy.hf.parameters(), self.policy.hf.parameters(), strict=True):
-            ours.copy_(theirs)
+        for target, source in zip(self.copy.hf.parameters(), self.policy.hf.parameters(), strict=True):
+            target.copy_(source)
 
     def _run(self, sample: Callable[[LanguageModel], object]) -> None:
         assert self.copy is not None
@@ -269,32 +269,45 @@ class Background:
     def wait(self) -> None:
         """Wait for the thread to end; raise its error if it had one."""
         self.finish()
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if error is not None:
             raise error
 
 
 def _by_prompt(samples: Sequence[Sample], n: int) -> list[list[Sample]]:
-    """The `n` responses to each prompt, in order."""
+    """Group the samples into the `n` responses to each prompt, in order."""
     ordered = sorted(samples, key=lambda sample: (sample.prompt, sample.number))
-    return [ordered[at : at + n] for at in range(0, len(ordered), n)]
+    return [ordered[start : start + n] for start in range(0, len(ordered), n)]
 
 
 def _line(sample: Sample) -> dict[str, Any]:
-    """A line of the journal. Its log-probabilities are the bytes of float64 numbers: as digits they take ten times as long."""
-    written = lambda values: base64.b64encode(values.astype("<f8").tobytes()).decode()
-    arrays = {"logp": written(sample.logp), "drawn_logp": written(sample.drawn_logp)}
+    """Serialize a sample for the journal. Log-probabilities are float64 bytes: digits take ten times as long."""
+    arrays = {"logp": _encode_floats(sample.logp), "drawn_logp": _encode_floats(sample.drawn_logp)}
     line = vars(sample) | arrays | {"prompt": str(sample.prompt), "ids": [*sample.ids]}
-    return line | ({"dialogue": vars(sample.dialogue)} if sample.dialogue else {})
+    if sample.dialogue:
+        line["dialogue"] = vars(sample.dialogue)
+    return line
 
 
 def _read_line(line: Mapping[str, Any]) -> Sample:
-    """What `_line` wrote, here or in an earlier release: there the numbers are digits, and `drawn_logp` was once `drawn`."""
-    read = lambda values: np.array(
-        values if isinstance(values, list) else np.frombuffer(base64.b64decode(values), "<f8")
-    )
-    arrays = read(line["logp"]), read(line["drawn_logp"] if "drawn_logp" in line else line["drawn"])
-    dialogue = Dialogue(**line["dialogue"]) if line.get("dialogue") else None
+    """Deserialize a journal line. Earlier releases wrote lists of numbers, and once `drawn` for `drawn_logp`."""
+    logp = _decode_floats(line["logp"])
+    drawn_logp = _decode_floats(line["drawn_logp"] if "drawn_logp" in line else line["drawn"])
+    dialogue = None
+    if line.get("dialogue"):
+        dialogue = Dialogue(**line["dialogue"])
+    ids = tuple(line["ids"])
     return Sample(
-        int(line["prompt"]), line["number"], tuple(line["ids"]), line["finish"], *arrays, line["text_end"], dialogue
+        int(line["prompt"]), line["number"], ids, line["finish"], logp, drawn_logp, line["text_end"], dialogue
     )
+
+
+def _encode_floats(values: np.ndarray) -> str:
+    return base64.b64encode(values.astype("<f8").tobytes()).decode()
+
+
+def _decode_floats(values: str | list[float]) -> np.ndarray:
+    if isinstance(values, list):
+        return np.array(values)
+    return np.array(np.frombuffer(base64.b64decode(values), "<f8"))

@@ -1,6 +1,6 @@
-"""An online method from top to bottom: sample, judge, advantages, step. `OnlineSteps.steps` and `make_rollout` are the whole of it.
+"""The online RL loop: sample, score, compute advantages, step. Start at `OnlineSteps.steps` and `make_rollout`.
 
-GRPO, PPO and the others differ in their `PolicyGradient` alone: in its `advantages`, and in the loss that `learner.step` computes.
+GRPO, PPO and the others differ only in their `PolicyGradient`: its `advantages`, and the loss of `learner.step`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -50,12 +51,12 @@ from preftune.training.reference import MovingReference
 from preftune.training.sharding import in_one_piece
 
 CRITIC = "critic"
-"""The folder beside `final` that holds the critic, a classifier with one label."""
+"""The folder next to `final` that holds the critic (value model), saved as a classifier with one label."""
 
 
 @dataclass
 class OnlineSteps:
-    """The steps of an online method, for the training loop."""
+    """The step source of an online method."""
 
     job: Job
     config: OnlineConfig
@@ -69,17 +70,16 @@ class OnlineSteps:
     sampler_type: type[RolloutSampler] = RolloutSampler
 
     def steps(self, done: int) -> Iterator[tuple[int, Step]]:
-        """Make a rollout with the policy as it is, take steps on it, and again, until the prompts are used up."""
-        self.phase.began = (
-            done - self.phase.made
-        )  # fewer, where a run that is trained for longer had left steps out at its end
+        """Alternate between collecting a rollout with the current policy and training on it, until prompts run out."""
+        # This can lower `began` in an extended run that had skipped steps at its original end.
+        self.phase.began = done - self.phase.made
         self.files.drop_after(self.phase.rollout, asynchronous=self.config.rollout.asynchronous)
         with _judge_errors_interrupt():
             while done < self.total and self.phase.cursor.epoch < self.config.epochs:
-                self._tidy()
+                self._delete_unneeded_rollouts()
                 rollout = self._with_images(self.files.load_or_make(self.phase.rollout, self.make_rollout))
                 if self.phase.made == 0:
-                    self._tell(rollout)
+                    self._run_rollout_callbacks(rollout)
                 groups = self.order.step_groups(len(rollout.records), self.phase.rollout)
                 self._sample_next(rollout, len(groups))
                 for group in groups[self.phase.made :]:
@@ -87,47 +87,53 @@ class OnlineSteps:
                     step = self.learner.step(
                         [rollout.records[i] for i in group], index, lambda: self.job.should_stop("step")
                     )
-                    done = self._after(step, rollout, len(groups))
+                    done = self._after_step(step, rollout, len(groups))
                     yield done, step
                     if self.phase.made == 0 or done >= self.total:  # the next rollout begins, or there is none
                         break
-            self._tidy()
+            self._delete_unneeded_rollouts()
 
     def make_rollout(self) -> Rollout:
-        """Sample responses to the next prompts, have them judged, and compute what each of their tokens is worth."""
-        phase, settings, draw, clock = self.phase, self.config.method, Draw(self.order, self.phase.cursor), Clock()
-        self.scorer.begin(
-            TrainerState(phase.began, self.total, phase.cursor.epoch + phase.cursor.taken / len(self.prompts))
-        )
-        while prompts := draw.next_prompts():
-            folder = self.files.folder(phase.rollout, draw.attempt)
+        """Sample responses to the next prompts, score them, and compute per-token advantages."""
+        phase = self.phase
+        settings = self.config.method
+        collector = Draw(self.order, phase.cursor)
+        clock = Clock()
+        epoch = phase.cursor.epoch + phase.cursor.taken / len(self.prompts)
+        self.scorer.begin(TrainerState(phase.began, self.total, epoch))
+        while prompts := collector.next_prompts():
+            folder = self.files.folder(phase.rollout, collector.attempt)
             with clock("sampling"):
-                samples = self.sampler.sample(self._request(folder / "samples.jsonl", prompts, draw.taken))
+                samples = self.sampler.sample(self._request(folder / "samples.jsonl", prompts, collector.taken))
             with clock("judging"):
-                draw.add(prompts, self.scorer.judged(folder, [self.prompts[i] for i in prompts], samples))
-        greedy = self._greedy(draw.prompts, clock) if self.policy_gradient.greedy else None
+                collector.add(prompts, self.scorer.judged(folder, [self.prompts[i] for i in prompts], samples))
+        greedy = None
+        if self.policy_gradient.greedy:
+            greedy = self._greedy(collector.prompts, clock)
+        examples = [group.example for group in collector.judged]
         with clock("judging"):
-            gold = self.scorer.gold_metrics(
-                self.files.folder(phase.rollout), phase.rollout, [each.example for each in draw.judged]
-            )
+            gold = self.scorer.gold_metrics(self.files.folder(phase.rollout), phase.rollout, examples)
         with clock("looking"):
-            records = self._with_logprobs([each.record for each in draw.judged])
+            records = self._with_logprobs([group.record for group in collector.judged])
             tensors, metrics = self.scorer.tensors(records, greedy, phase.coefficients, phase.seen)
             advantages, returns = self.policy_gradient.advantages(tensors, settings, phase.coefficients["kl"])
             compare_sampler = settings.old_logprobs != "rollout" and not self.sampler.sampling.differs
             metrics |= monitor.of_rollout(records, tensors, returns, compare_sampler=compare_sampler)
             records = self._with_advantages(records, tensors, advantages, returns)
-        metrics |= monitor.conversations(
-            [r.meta[DIALOGUE] for each in draw.judged for r in each.example.responses if DIALOGUE in r.meta]
-        )
-        self.files.show(phase.rollout, draw.judged, self.config.keep_responses)
-        records = [replace(record, images=None) for record in records]  # those of a rollout on disk have none
-        return Rollout(records, self.scorer.logged() | metrics | gold | draw.metrics(clock.seconds), draw.taken)
+        metas = [response.meta for example in examples for response in example.responses]
+        metrics |= monitor.conversations([meta[DIALOGUE] for meta in metas if DIALOGUE in meta])
+        self.files.show(phase.rollout, collector.judged, self.config.keep_responses)
+        records = [replace(record, images=None) for record in records]  # as in a rollout that is loaded from disk
+        metrics = self.scorer.logged() | metrics | gold | collector.metrics(clock.seconds)
+        return Rollout(records, metrics, collector.taken)
 
-    # --- what `make_rollout` needs ------------------------------------------------------------------------------------------------
+    # --- parts of `make_rollout` ---
 
     def __post_init__(self) -> None:
-        world, should_stop = self.learner.world, lambda: self.job.should_stop("rollout")
+        def should_stop() -> bool:
+            return self.job.should_stop("rollout")
+
+        world = self.learner.world
         self.order = PromptOrder(len(self.prompts), self.config)
         self.total = self.order.total
         self.files = RolloutFiles(self.job.output / "rollouts", world)
@@ -147,27 +153,26 @@ class OnlineSteps:
         self.phase = Phase(coefficients=dict(self.learner.coefficients), moved=False, scores_differed=False)
 
     def _with_images(self, rollout: Rollout) -> Rollout:
-        """The rollout with the images in its prompts."""
-        seen = {
-            example.id: images
-            for example, ids in zip(self.prompts, self.sampler.encoded, strict=True)
-            if (images := images_of(ids))
-        }
-        return (
-            replace(rollout, records=[replace(record, images=seen.get(record.id)) for record in rollout.records])
-            if seen
-            else rollout
-        )
+        """Return the rollout with its prompts' images attached."""
+        images_by_id = {}
+        for example, ids in zip(self.prompts, self.sampler.encoded, strict=True):
+            if images := images_of(ids):
+                images_by_id[example.id] = images
+        if not images_by_id:
+            return rollout
+        records = [replace(record, images=images_by_id.get(record.id)) for record in rollout.records]
+        return replace(rollout, records=records)
 
     def _request(self, path: Path, prompts: Sequence[int], first: int = 0) -> RolloutRequest:
-        """The responses to sample; `first` prompts of the rollout came before."""
+        """Build the sampling request for `prompts`, which follow `first` other prompts of the rollout."""
         return RolloutRequest(
             path, self.phase.rollout, self.phase.drawn, prompts, self.config.rollout.n, self.sampler.sampling, first
         )
 
     def _greedy(self, prompts: Sequence[int], clock: Clock) -> Greedy:
-        """What the judge says of the greedy response to each prompt."""
-        folder, sampling = self.files.folder(self.phase.rollout), replace(self.sampler.sampling, temperature=0.0)
+        """Sample and score the greedy response to each prompt, which is ReMax's baseline."""
+        folder = self.files.folder(self.phase.rollout)
+        sampling = replace(self.sampler.sampling, temperature=0.0)
         with clock("sampling"):
             samples = self.sampler.sample(
                 replace(self._request(folder / "greedy.jsonl", prompts), n=1, sampling=sampling)
@@ -182,22 +187,26 @@ class OnlineSteps:
         return torch.from_numpy(np.stack([scores_of(example) for example in scored])), finished, lengths
 
     def _with_logprobs(self, records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
-        """The records with the old and the reference's log-probabilities and the critic's values, as far as they are needed."""
-        learner, settings, wanted = self.learner, self.config.method, self.config.method.old_logprobs
+        """Add the old policy's and the reference's log-probabilities and the critic's values, where needed."""
+        learner = self.learner
+        settings = self.config.method
+        mode = settings.old_logprobs
         reference = learner.reference if self.config.measures_reference else None
         groups = self.order.step_groups(len(records), self.phase.rollout)
         kl_in_reward = self.policy_gradient.kl_in_reward(settings) and self.phase.coefficients["kl"] > 0
-        truncated = self.sampler.sampling.differs and reference is not None  # the sampler's are of another distribution
-        recompute = wanted == "recomputed" or (wanted == "auto" and (len(groups) > 1 or kl_in_reward or truncated))
+        # With truncated sampling, the sampler's log-probabilities are those of another distribution.
+        truncated = self.sampler.sampling.differs and reference is not None
+        recompute = mode == "recomputed" or (mode == "auto" and (len(groups) > 1 or kl_in_reward or truncated))
         actor = learner.actor.eval()
 
         def measure(batch: Batch) -> dict[str, Tensor]:
-            out = actor.outputs(batch) if recompute else None
-            values = {
-                "old_logprobs": out.token_logprobs if out else None,
-                "values": out.values if out else actor.values(batch),
-                "reference_logprobs": reference(batch) if reference is not None else None,
-            }
+            if recompute:
+                outputs = actor.outputs(batch)
+                values = {"old_logprobs": outputs.token_logprobs, "values": outputs.values}
+            else:
+                values = {"values": actor.values(batch)}
+            if reference is not None:
+                values["reference_logprobs"] = reference(batch)
             return {name: numbers for name, numbers in values.items() if numbers is not None}
 
         first_pass = groups[: -(-len(records) // self.config.prompts_per_step)]
@@ -205,7 +214,7 @@ class OnlineSteps:
             records, first_pass, measure, temperature=learner.temperature, should_stop=self.sampler.should_stop
         )
         failpoint("rollout.known")
-        if wanted != "rollout":
+        if mode != "rollout":
             return known
         return [
             replace(
@@ -217,21 +226,24 @@ class OnlineSteps:
     def _with_advantages(
         self, records: Sequence[TokenizedRecord], tensors: RolloutTensors, advantages: Tensor, returns: Tensor | None
     ) -> list[TokenizedRecord]:
-        """The records as the steps train on them, without what no step reads."""
-        settings, drop = self.config.method, ["segment_rewards"]
+        """Add advantages, returns and weights to the records, and drop what no step reads."""
+        settings = self.config.method
+        drop = ["segment_rewards"]
         if settings.old_logprobs == "auto" and self.order.steps_of(len(records)) == 1:
             drop.append("old_logprobs")  # the step computes them itself
         if self.sampler.sampling.differs and settings.importance_cap is None:
             drop.append("sampler_logprobs")
         records = with_token_values(records, drop, advantages=advantages, returns=returns)
-        scores, weights = tensors.scores.numpy(), tensors.weights.numpy()
+        scores = tensors.scores.numpy()
+        weights = tensors.weights.numpy()
         return [replace(record, weights=weights[g], scores=scores[g], ratings={}) for g, record in enumerate(records)]
 
-    def _tell(self, rollout: Rollout) -> None:
-        """Tell the callbacks of a new rollout. Their metrics are logged with its first step."""
-        job, prompts = self.job, {example.id: example for example in self.prompts}
+    def _run_rollout_callbacks(self, rollout: Rollout) -> None:
+        """Call the `after_rollout` callbacks. Their metrics are logged with the rollout's first step."""
+        job = self.job
         if not job.callbacks.wants("after_rollout"):
             return
+        prompts = {example.id: example for example in self.prompts}
         rows = [
             {
                 "prompt": prompts[record.id].plain_prompt,
@@ -245,21 +257,24 @@ class OnlineSteps:
         )
         rollout.metrics.update(job.tell("after_rollout", moment))
 
-    # --- between the steps --------------------------------------------------------------------------------------------------------
+    # --- between steps ---
 
     def _sample_next(self, rollout: Rollout, steps: int) -> None:
-        """With `asynchronous`, sample the next rollout in the background, with the weights from before this one's `steps`."""
-        phase, start = self.phase, self.order.after(self.phase.cursor, rollout.prompts_taken)
+        """If `asynchronous`, start sampling the next rollout with the weights from before this one's `steps`."""
+        phase = self.phase
+        start = self.order.after(phase.cursor, rollout.prompts_taken)
         if not self.config.rollout.asynchronous or phase.began + steps >= self.total:
             return
-        folder, prompts = self.files.folder(phase.rollout + 1), self.order.next(start, self.config.prompts_per_rollout)
+        folder = self.files.folder(phase.rollout + 1)
+        prompts = self.order.next(start, self.config.prompts_per_rollout)
         if prompts and not self.files.has(phase.rollout + 1):
             request = self._request(folder / "samples.jsonl", prompts)
             self.sampler.sample_next(replace(request, rollout=phase.rollout + 1, step=phase.began))
 
-    def _after(self, step: Step, rollout: Rollout, steps: int) -> int:
-        """Count the step, and after the last of the rollout's `steps` begin the next rollout; returns how many steps are done."""
-        phase, bound = self.phase, self.config.method.target_kl
+    def _after_step(self, step: Step, rollout: Rollout, steps: int) -> int:
+        """Count the step, move to the next rollout after the last of its `steps`, and return the step count."""
+        phase = self.phase
+        target_kl = self.config.method.target_kl
         phase.moved |= step.grad_norm != 0
         phase.scores_differed |= rollout.metrics.get("equal_scores", 0.0) < 1
         if phase.made == 0:
@@ -270,15 +285,15 @@ class OnlineSteps:
             if warning := monitor.warn_if_all_masked(self.config.method, step.metrics):
                 self.job.console.print(warning, style="yellow", soft_wrap=True, markup=False)
         phase.made += 1
-        moved_too_far = bound is not None and step.metrics.get("step_kl", 0.0) > bound
+        moved_too_far = target_kl is not None and step.metrics.get("step_kl", 0.0) > target_kl
         if not moved_too_far and phase.made < steps:
             return phase.began + phase.made
-        done, number = min(phase.began + steps, self.total), phase.rollout
-        if isinstance(self.learner.reference, MovingReference):  # its update may be due in the steps that are left out
+        done = min(phase.began + steps, self.total)
+        number = phase.rollout
+        if isinstance(self.learner.reference, MovingReference):  # its update may be due in the skipped steps
             self.learner.reference.follow(phase.began + phase.made, done)
-        if phase.next_rollout(
-            self.config, rollout.metrics, step, sum(len(record.responses) for record in rollout.records), done
-        ):
+        responses = sum(len(record.responses) for record in rollout.records)
+        if phase.next_rollout(self.config, rollout.metrics, step, responses, done):
             if self.job.world.first:
                 content = {"rollout": number, "step": done, "said": to_json(phase.alarm or "")}
                 replace_file(self.job.output / ALARM_FILE, json.dumps(content).encode())
@@ -287,40 +302,46 @@ class OnlineSteps:
         self.learner.coefficients = dict(phase.coefficients)
         failpoint("rollout.left")
         phase.cursor = self.order.after(phase.cursor, rollout.prompts_taken)
-        return self.total if phase.cursor.epoch >= self.config.epochs else done
+        if phase.cursor.epoch >= self.config.epochs:
+            return self.total
+        return done
 
-    def _print_rollout(self, figures: dict[str, float]) -> None:
-        words = [t("score {score:.3f}", figures["score"])] if "score" in figures else []
-        words += [t("{share:.0%} could not be scored", figures["unscorable"])] if figures["unscorable"] else []
-        equal = figures.get("equal_scores", 0.0)
-        words += [t("{share:.0%} of the prompts with the same score for all responses", equal)] if equal else []
-        words += [
-            t(line, figures[name])
-            for line, name in (("gold {n:.3f}", "gold"), ("KL {n:.3f}", "kl_response"))
-            if math.isfinite(figures.get(name, math.nan))
-        ]
-        words += [t("{n:.0f} tokens", figures["response_tokens"]), t("{share:.0%} finished", figures["finished"])]
-        words += [t("{n:.0f} tokens/s", figures["sampled_tokens_per_second"])]
-        if not self.job.console.is_terminal:
-            self.job.console.print(
-                t("rollout {n}: {figures}", self.phase.rollout, listed(words)), soft_wrap=True, highlight=False
-            )
+    def _print_rollout(self, metrics: dict[str, float]) -> None:
+        if self.job.console.is_terminal:  # the progress bar shows these metrics
+            return
+        parts = []
+        if "score" in metrics:
+            parts.append(t("score {score:.3f}", metrics["score"]))
+        if metrics["unscorable"]:
+            parts.append(t("{share:.0%} could not be scored", metrics["unscorable"]))
+        if metrics.get("equal_scores"):
+            parts.append(t("{share:.0%} of the prompts with the same score for all responses", metrics["equal_scores"]))
+        for line, name in (("gold {n:.3f}", "gold"), ("KL {n:.3f}", "kl_response")):
+            if math.isfinite(metrics.get(name, math.nan)):
+                parts.append(t(line, metrics[name]))
+        parts.append(t("{n:.0f} tokens", metrics["response_tokens"]))
+        parts.append(t("{share:.0%} finished", metrics["finished"]))
+        parts.append(t("{n:.0f} tokens/s", metrics["sampled_tokens_per_second"]))
+        line = t("rollout {n}: {figures}", self.phase.rollout, listed(parts))
+        self.job.console.print(line, soft_wrap=True, highlight=False)
 
-    def _tidy(self) -> None:
-        """Remove the files of rollouts that no checkpoint needs."""
+    def _delete_unneeded_rollouts(self) -> None:
+        """Delete the files of rollouts that no checkpoint needs."""
         if not self.job.world.first:
             return
         folder = self.job.output / CHECKPOINTS
         states = [checkpoint.read_state(checkpoint.step_path(folder, step)) for step in checkpoint.saved_steps(folder)]
         self.files.tidy({self.phase.rollout, *(state["source"]["rollout"] for state in states)})
 
-    # --- what the training loop asks --------------------------------------------------------------------------------------------
+    # --- the `StepSource` protocol ---
 
     @property
     def early_stop(self) -> str | None:
-        """The alarm, if it ends the run."""
+        """The alarm, if it stops the run."""
         stops = self.config.alarms is not None and self.config.alarms.action != "warn"
-        return t("alarm, {alarm}", self.phase.alarm) if stops and self.phase.alarm is not None else None
+        if not stops or self.phase.alarm is None:
+            return None
+        return t("alarm, {alarm}", self.phase.alarm)
 
     @property
     def rollback_before(self) -> int | None:
@@ -329,25 +350,25 @@ class OnlineSteps:
         return self.phase.alarm_step if rolls_back else None
 
     def state(self) -> dict[str, Any]:
-        """The phase.
+        """Return the state for a checkpoint.
 
-        A rollout that is sampled in the background is finished first: after the next step its weights are in no checkpoint. If that
-        failed, this is saved all the same.
+        Background sampling is awaited first, since after the next step its weights are in no checkpoint. If it failed,
+        the state is still returned.
         """
         self.sampler.background.finish()
         return asdict(self.phase)
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Go back to what `state` returned."""
+        """Load a state that `state` returned."""
         self.phase = Phase(**{**state, "seen": tuple(state["seen"]), "cursor": Cursor(**state["cursor"])})
         self.learner.coefficients = dict(self.phase.coefficients)
 
     def evaluate(self, done: int) -> dict[str, float | None]:
-        """Scores and other metrics of the policy's responses to the held-out prompts."""
+        """Compute scores and other metrics of the policy's responses to the held-out prompts."""
         if not self.held_out:
             return {}
         with _judge_errors_interrupt():
-            should_stop = lambda: self.job.should_stop("evaluation")
+            should_stop = partial(self.job.should_stop, "evaluation")
             metrics = evaluate(
                 self.learner, self.sampler, self.scorer, self.held_out, done, should_stop, self.more_metrics
             )
@@ -356,18 +377,19 @@ class OnlineSteps:
         return {**unknown, **metrics, "records": len(self.held_out)}
 
     def more_metrics(self, records: Sequence[TokenizedRecord]) -> dict[str, float]:
-        """What a method measures beside the others of responses to held-out prompts."""
+        """Return further metrics of the responses to held-out prompts. Subclasses override it."""
         return {}
 
     def save_model(self, output: Path) -> None:
-        """Write the policy, and beside it the critic if there is one."""
+        """Write the policy and, if there is one, the critic."""
         actor = in_one_piece(self.learner.actor)
         if actor is None:
             return
         with explained("writing the final model", output / FINAL):
             save_model(actor, self.tokenizer, output / FINAL)
         failpoint("final.between")
-        if (critic := actor.as_classifier()) is not None:
+        critic = actor.as_classifier()
+        if critic is not None:
             with explained("writing the critic", output / CRITIC):
                 save_model(critic.eval(), self.tokenizer, output / CRITIC)
 
@@ -375,14 +397,14 @@ class OnlineSteps:
         return self
 
     def __exit__(self, *error: object) -> None:
-        with suppress(Exception):  # a rollout in the background matters no more
+        with suppress(Exception):  # a background rollout is no longer needed
             self.sampler.background.wait()
         self.sampler.close()
 
 
 @contextmanager
 def _judge_errors_interrupt() -> Iterator[None]:
-    """If a judge fails, end the run as after a signal: what was learned, sampled and scored before is saved."""
+    """Turn a judge's failure into an interruption, so that all progress, samples and scores so far are saved."""
     try:
         yield
     except UserError as error:
@@ -390,7 +412,7 @@ def _judge_errors_interrupt() -> Iterator[None]:
 
 
 class Clock:
-    """Seconds of each phase."""
+    """Accumulates the seconds spent in each phase of a rollout."""
 
     def __init__(self) -> None:
         self.seconds: dict[str, float] = {}

@@ -1,4 +1,4 @@
-"""Teachers: models that read a rollout's responses behind a prompt of their own, and say what they would have written."""
+"""Distillation teachers, local or served by vLLM, and their hints (privileged context that the student lacks)."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from preftune.methods.distillation import BETTER, SYSTEM, TeacherConfig
 from preftune.models import load
 from preftune.models.comparison import Predictions, picked, top_tokens
 from preftune.models.open import open_policy
+from preftune.models.policy import LanguageModel
 from preftune.runs.distributed import Processes
 from preftune.sampling.agreement import PROBE
 from preftune.sampling.service import Service
@@ -38,147 +39,162 @@ NOTES = {
     "reference_answer": "The right answer is: {reference_answer}",
     BETTER: "This is a good answer: {better_answer}",
 }
-"""How the teacher reads what it sees; another column stands there with its name."""
+"""Templates for the teacher's hints. Any other column is rendered as its name followed by its value."""
 OTHER_VOCABULARY = "the teacher has another vocabulary than the student, so their tokens cannot be compared"
 PRESUMED = re.compile(
     r"\b(as|like) you (said|say|asked|mentioned|noted|pointed out|commented|corrected|suggested)\b"
     r"|\byour (earlier |previous |last )?(comment|correction|feedback|note|remark|instructions?|guidelines?)\b"
     r"|\b(the|a|this|that) (comment|correction|feedback|note|reader|guidelines?|reference answer|earlier answer)\b"
-    r"|你(的|刚才的)?(评论|意见|反馈|纠正|更正|备注)|正如你(所|刚才)?(说|提到|指出)|参考答案|(该|这条|上述)(评论|意见|反馈|准则)",
+    r"|你(的|刚才的)?(评论|意见|反馈|纠正|更正|备注)|正如你(所|刚才)?(说|提到|指出)"
+    r"|参考答案|(该|这条|上述)(评论|意见|反馈|准则)",
     re.IGNORECASE,
 )
-"""Phrases of a model that presumes its reader to know what only the teacher saw."""
+"""Phrases in which the student refers to a hint that only the teacher saw."""
 
 
 @dataclass(frozen=True)
 class Sight:
-    """What the teacher reads and the student does not."""
+    """The privileged context that the teacher reads and the student does not."""
 
     config: TeacherConfig
     guideline: str | None
 
     @classmethod
     def of(cls, config: TeacherConfig) -> Sight:
-        """What the settings say. The guideline is the text itself, or that of the file which it names."""
+        """Create it from the config. The guideline is `config.system` itself, or the text of the file that it names."""
         text = config.system
-        is_file = text is not None and text.endswith((".txt", ".md")) and "\n" not in text
-        return cls(config, read_text(Path(text)).strip() if text is not None and is_file else text)
+        if text is not None and text.endswith((".txt", ".md")) and "\n" not in text:
+            text = read_text(Path(text)).strip()
+        return cls(config, text)
 
     @property
     def has_system_turn(self) -> bool:
-        """Whether the teacher reads a system turn of its own."""
+        """Whether the teacher has its own system prompt."""
         return bool(self.guideline) or SYSTEM in self.config.sees
 
     def left_to_student(self, example: Example) -> Example:
-        """The record without its system turns, if only the teacher reads them; they are then in its `meta`."""
+        """Return the record as the student sees it: system turns that only the teacher reads move to its `meta`."""
         if SYSTEM not in self.config.sees or isinstance(example.prompt, str):
             return example
-        if not (texts := [turn.content for turn in example.prompt if turn.role == "system"]):
+        texts = [turn.content for turn in example.prompt if turn.role == "system"]
+        if not texts:
             return example
         turns = tuple(turn for turn in example.prompt if turn.role != "system")
         return replace(example, prompt=turns, meta={**example.meta, SYSTEM: "\n\n".join(texts)})
 
     def note(self, example: Example, better: str | None = None) -> str | None:
-        """What stands behind the question; None where the record has nothing of it."""
-        values = {name: value for name in self.config.notes if (value := seen(example, name, better))}
+        """Return the hint that follows the question, or None if the record lacks its values."""
+        values = {}
+        for name in self.config.notes:
+            if value := seen(example, name, better):
+                values[name] = value
         if not values:
             return None
         if self.config.note is not None:
-            return _filled(self.config.note, values) if len(values) == len(self.config.notes) else None
+            if len(values) == len(self.config.notes):
+                return _filled(self.config.note, values)
+            return None
         return "\n".join(_filled(NOTES.get(name, f"{name}: {{{name}}}"), values) for name in values)
 
     def prompt(
         self, example: Example, tokenizer: ChatTokenizer, better: str | None = None
     ) -> str | Sequence[Message] | None:
-        """The prompt as the teacher reads it; None where there is nothing that it could see."""
-        note, guideline = (
-            self.note(example, better),
-            self.guideline or (seen(example, SYSTEM) if SYSTEM in self.config.sees else None),
-        )
+        """Return the teacher's prompt, or None if the record has none of the context that it should see."""
+        note = self.note(example, better)
+        guideline = self.guideline
+        if not guideline and SYSTEM in self.config.sees:
+            guideline = seen(example, SYSTEM)
         if (self.config.sees or self.guideline) and not (note or guideline):
             return None
         turns = tokenizer.as_turns(example.prompt)
         if isinstance(turns, str):
             return "\n\n".join(filter(None, (guideline, note, turns)))
-        made = list(turns)
+        messages = list(turns)
         if note:
-            last = max((n for n, turn in enumerate(made) if turn.role == "user"), default=len(made) - 1)
-            made[last] = replace(made[last], content=f"{made[last].content}\n\n{note}")
+            last = max((n for n, turn in enumerate(messages) if turn.role == "user"), default=len(messages) - 1)
+            messages[last] = replace(messages[last], content=f"{messages[last].content}\n\n{note}")
         if guideline:
-            before = made.pop(0).content if made[0].role == "system" else ""
-            made.insert(0, Message("system", "\n\n".join(filter(None, (guideline, before)))))
-        return tuple(made)
+            system = ""
+            if messages[0].role == "system":
+                system = messages.pop(0).content
+            messages.insert(0, Message("system", "\n\n".join(filter(None, (guideline, system)))))
+        return tuple(messages)
 
     def read(self, example: Example, teacher: Teacher, longest: int, better: str | None = None) -> np.ndarray | str:
-        """The tokens that the teacher reads before responses of up to `longest` tokens, or why it can't teach this record."""
+        """Tokenize the teacher's prompt for responses of up to `longest` tokens, or return why it cannot teach."""
         prompt = self.prompt(example, teacher.tokenizer, better)
         if prompt is None:
             return t("they have no {columns}", " or ".join(self.config.sees))
         ids = np.asarray(teacher.tokenizer.encode_prompt(prompt, example.tools), dtype=np.int64)
-        return (
-            ids
-            if len(ids) + longest <= teacher.window
-            else "with what the teacher sees they are longer than it can read"
-        )
+        if len(ids) + longest > teacher.window:
+            return "with what the teacher sees they are longer than it can read"
+        return ids
 
 
 def seen(example: Example, name: str, better: str | None = None) -> str | None:
-    """The record's text of this name."""
+    """Return the text of the record's column `name`, or None if it is missing or blank."""
     if name == BETTER:
         return better
     value = example.reference_answer if name == "reference_answer" else example.meta.get(name)
     if isinstance(value, list | tuple):
         value = "\n".join(map(str, value))
-    return str(value).strip() or None if value is not None else None
+    if value is None:
+        return None
+    return str(value).strip() or None
 
 
 def _filled(sentence: str, values: Mapping[str, str]) -> str:
-    """The sentence with its names replaced, in one pass: a text may hold braces itself."""
+    """Fill in the template's placeholders in a single pass, since a value may itself contain braces."""
     return re.sub(r"\{(\w+)\}", lambda match: values.get(match[1], match[0]), sentence)
 
 
-# --- the models -----------------------------------------------------------------------------------------------------------------
+# --- teacher models ---
 
 
 @dataclass
 class LocalTeacher:
-    """A model on this machine. Its weights are there after `open`."""
+    """A teacher model in this process. `open` loads its weights."""
 
     source: load.ModelSource | None
-    """None: the run's reference model."""
+    """None means the run's reference model."""
     tokenizer: ChatTokenizer
     window: float
-    """Tokens that it can read."""
+    """Its context window in tokens."""
     swapped: tuple[int, int] | None
-    """The student's and the teacher's end of a turn, where they differ."""
+    """The student's and the teacher's end-of-turn tokens, if they differ."""
     should_stop: Callable[[], bool] = field(default=lambda: False)
     reference: LiveReference | MovingReference = field(init=False)
     learner: OnlineLearner = field(init=False)
 
     def open(self, learner: OnlineLearner, compute: torch.dtype) -> None:
-        """Load it, to teach what this learner trains."""
-        reference, source = learner.reference, self.source
+        """Load the teacher for this learner."""
+        reference = learner.reference
+        source = self.source
         if source is not None:
-            frozen = lambda device: open_policy(source, compute=compute, device=device, frozen=True)
-            reference = LiveReference(open_everywhere(frozen, learner.world, "none"))
+
+            def open_frozen(device: torch.device) -> LanguageModel:
+                return open_policy(source, compute=compute, device=device, frozen=True)
+
+            reference = LiveReference(open_everywhere(open_frozen, learner.world, "none"))
         assert isinstance(reference, LiveReference | MovingReference)
-        self.reference, self.learner = reference, learner
+        self.reference = reference
+        self.learner = learner
 
     def predictions(self, batch: Batch) -> Predictions:
-        """What it would have written in the place of each token."""
+        """Return the teacher's next-token predictions at each response position."""
         return self.reference.apply(lambda model, batch: Predictions.of(model, batch, self.swapped), batch.for_teacher)
 
     def top(self, records: Sequence[TokenizedRecord], k: int, temperature: float) -> list[TokenizedRecord]:
-        """The records with `teacher_logprobs` of their tokens; with `k` also `teacher_ids` and `teacher_top` of the k likeliest ones."""
+        """Add `teacher_logprobs` to the records, and with `k` the top-k `teacher_ids` and `teacher_top`."""
         vocabulary = self.learner.actor.hf.get_output_embeddings().weight.shape[0]
 
         def measure(batch: Batch) -> dict[str, Tensor]:
             predicted = self.predictions(batch)
-            told = {"teacher_logprobs": picked(predicted, batch.targets, vocabulary)}
+            values = {"teacher_logprobs": picked(predicted, batch.targets, vocabulary)}
             if not k:
-                return told
+                return values
             top = top_tokens(predicted, k, vocabulary)
-            return {**told, "teacher_ids": top.ids, "teacher_top": top.logprobs}
+            return {**values, "teacher_ids": top.ids, "teacher_top": top.logprobs}
 
         return self.learner.measured(
             records, [range(len(records))], measure, temperature=temperature, should_stop=self.should_stop
@@ -187,7 +203,7 @@ class LocalTeacher:
 
 @dataclass
 class ServedTeacher:
-    """A vLLM server that runs already. It reads the student's tokens."""
+    """A teacher on a running vLLM server. It receives the student's token ids."""
 
     tokenizer: ChatTokenizer
     service: Service
@@ -196,20 +212,24 @@ class ServedTeacher:
 
     @property
     def window(self) -> int:
-        """Tokens that it can read; one more is written behind them."""
+        """Its context window, less the one token that each request generates."""
         return self.service.window - 1
 
     def require_same_tokens(self) -> None:
-        """Raise UserError unless the server answers and reads a text as the student does."""
+        """Raise UserError unless the server responds and tokenizes text as the student does."""
         self.service.ready()
-        ours, theirs = self.tokenizer.encode_text(PROBE), self.service.tokens_of(PROBE)
+        ours = self.tokenizer.encode_text(PROBE)
+        theirs = self.service.tokens_of(PROBE)
         if ours[-len(theirs) :] != theirs:
             raise UserError(
                 OTHER_VOCABULARY, where=self.service.where, fix="Serve a model of the same family as the student."
             )
         exchange = [{"role": "user", "content": PROBE}, {"role": "assistant", "content": PROBE}]
         if self.tokenizer.has_template and self.tokenizer.turn_end not in self.service.tokens_of(exchange):
-            what = "the teacher ends its turns with another token than the student, so it would find the end of every answer unlikely"
+            what = (
+                "the teacher ends its turns with another token than the student, "
+                "so it would find the end of every answer unlikely"
+            )
             raise UserError(
                 what,
                 where=self.service.where,
@@ -217,7 +237,7 @@ class ServedTeacher:
             )
 
     def require_top(self, k: int) -> None:
-        """Raise UserError unless the server tells the `k` likeliest tokens: vLLM tells 20 if nobody says more."""
+        """Raise UserError unless the server returns the top `k` log-probabilities. vLLM's default limit is 20."""
         first, second, *_ = self.tokenizer.encode_text(PROBE)
         try:
             self.service.top([first], [second], k)
@@ -226,35 +246,38 @@ class ServedTeacher:
             raise UserError(what, where="method.top_k", fix=t("Serve it with --max-logprobs {k}.", k)) from None
 
     def top(self, records: Sequence[TokenizedRecord], k: int, temperature: float) -> list[TokenizedRecord]:
-        """As `LocalTeacher.top`."""
-        return self.world.spread(records, lambda part: self._asked(part, k))
+        """See `LocalTeacher.top`."""
+        return self.world.spread(records, lambda part: self._query_server(part, k))
 
-    def _asked(self, records: Sequence[TokenizedRecord], k: int) -> list[TokenizedRecord]:
-        prompts = [record.prompt if record.teacher_prompt is None else record.teacher_prompt for record in records]
-        jobs = [
-            (prompt.tolist(), ids.tolist())
-            for prompt, record in zip(prompts, records, strict=True)
-            for ids in record.responses
-        ]
+    def _query_server(self, records: Sequence[TokenizedRecord], k: int) -> list[TokenizedRecord]:
+        requests = []
+        for record in records:
+            prompt = record.prompt if record.teacher_prompt is None else record.teacher_prompt
+            requests += [(prompt.tolist(), ids.tolist()) for ids in record.responses]
+
+        def send(request: tuple[list[int], list[int]]) -> Any:
+            if self.should_stop():
+                return None
+            return self.service.top(request[0], request[1], k)
+
         answers = []
         with ThreadPoolExecutor(self.service.config.parallel, thread_name_prefix="teacher") as threads:
-            for answer in threads.map(
-                lambda job: None if self.should_stop() else self.service.top(job[0], job[1], k), jobs
-            ):
+            for answer in threads.map(send, requests):
                 if answer is None:
                     raise Interrupted
                 answers.append(answer)
-        told, number = [], 0
+        names = ("teacher_logprobs", "teacher_ids", "teacher_top") if k else ("teacher_logprobs",)
+        results = []
+        start = 0
         for record in records:
-            mine = answers[number : number + len(record.responses)]
-            number += len(record.responses)
-            masks: Sequence[Any] = record.loss_mask or [slice(None)] * len(mine)
-            names = ("teacher_logprobs", "teacher_ids", "teacher_top") if k else ("teacher_logprobs",)
-            values = {
-                name: tuple(one[n][mask] for one, mask in zip(mine, masks, strict=True)) for n, name in enumerate(names)
-            }
-            told.append(replace(record, token_values={**record.token_values, **values}))
-        return told
+            record_answers = answers[start : start + len(record.responses)]
+            start += len(record.responses)
+            masks: Sequence[Any] = record.loss_mask or [slice(None)] * len(record_answers)
+            values = dict(record.token_values)
+            for n, name in enumerate(names):
+                values[name] = tuple(answer[n][mask] for answer, mask in zip(record_answers, masks, strict=True))
+            results.append(replace(record, token_values=values))
+        return results
 
 
 Teacher: TypeAlias = LocalTeacher | ServedTeacher
