@@ -1,1 +1,1 @@
-"""What a model talks to in reinforcement learning: tools, and environments that users write."""
+"""Multi-turn (agentic) reinforcement learning: tool calling, and custom environments."""

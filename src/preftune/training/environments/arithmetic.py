@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 MOST_DIGITS = 4000
-"""Longest number that is computed with."""
+"""Maximum number of digits of an operand or a power."""
 _OPERATORS: Mapping[type, Callable[..., Any]] = {
     ast.Add: operator.add,
     ast.Sub: operator.sub,
@@ -23,7 +23,7 @@ _OPERATORS: Mapping[type, Callable[..., Any]] = {
 
 
 def value_of(expression: str) -> int | float:
-    """The exact value of an expression with numbers, parentheses and + - * / // % **. Raises an error for anything else."""
+    """Evaluate an expression of numbers, parentheses and + - * / // % **. Raises an error for anything else."""
     return _value(ast.parse(expression, mode="eval").body)
 
 
@@ -35,8 +35,11 @@ def _value(node: ast.expr) -> int | float:
         return negated
     if not isinstance(node, ast.BinOp) or type(node.op) not in _OPERATORS:
         raise ValueError("only numbers, parentheses and + - * / // % ** are allowed")
-    left, right = _value(node.left), _value(node.right)
-    digits = len(str(left)) * abs(right) if isinstance(node.op, ast.Pow) else 0
+    left = _value(node.left)
+    right = _value(node.right)
+    digits = 0
+    if isinstance(node.op, ast.Pow):
+        digits = len(str(left)) * abs(right)
     if digits > MOST_DIGITS or len(str(left)) > MOST_DIGITS:
         raise ValueError("the number is too large")
     value: int | float = _OPERATORS[type(node.op)](left, right)

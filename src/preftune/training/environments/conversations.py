@@ -1,6 +1,6 @@
-"""Responses of several turns: what the model wrote, with the answers of tools and an environment between.
+"""Multi-turn rollouts: the model's turns, interleaved with the replies of tools and an environment.
 
-A conversation grows by token ids. What was sampled is never written or tokenised again, so its log-probabilities stay those of sampling.
+A conversation grows by token ids. Sampled tokens are never re-tokenized, so their log-probabilities remain valid.
 """
 
 from __future__ import annotations
@@ -28,15 +28,18 @@ from preftune.sampling.sampling import Sampling
 from preftune.training.environments.environment import Environment, Session
 
 AT_ONCE = 16
-"""Environments and tools that work at the same time."""
+"""Number of environment and tool calls that run concurrently."""
 
 
 class Conversation:
     """One response to a prompt, turn by turn."""
 
     def __init__(self, prompt: int, number: int, session: Session, start: Sequence[int]) -> None:
-        self.prompt, self.number, self.session = prompt, number, session
-        self.start, self.images = list(start), images_of(start)
+        self.prompt = prompt
+        self.number = number
+        self.session = session
+        self.start = list(start)
+        self.images = images_of(start)
         self.ids: list[int] = []
         self.samples: list[Sample] = []
         self.turns: list[list[int]] = []
@@ -50,32 +53,36 @@ class Conversation:
         return PromptTokens((*self.start, *self.ids), self.images)
 
     def begin(self, tokenizer: ChatTokenizer, longest: float) -> None:
-        """Begin the environment's part. What it says is added to the prompt's last message, if that fits into `longest` tokens."""
-        if text := self.session.begin():
-            example = self.session.example
-            turns = as_turns(example.prompt)
-            last = replace(turns[-1], content=turns[-1].content + text)
-            begun = replace(example, prompt=(*turns[:-1], last))
-            start = tokenizer.encode_prompt(begun.prompt, begun.tools)
-            if len(start) > longest:
-                self.session.lost = t(
-                    "with what `reset` of the environment returned, the prompt has {n} tokens", len(start)
-                )
-            else:
-                self.session.example, self.start, self.images, self.opening = begun, list(start), images_of(start), text
+        """Reset the environment, and append its text to the prompt's last message if that fits in `longest` tokens."""
+        text = self.session.begin()
+        if not text:
+            return
+        example = self.session.example
+        turns = as_turns(example.prompt)
+        last = replace(turns[-1], content=turns[-1].content + text)
+        extended = replace(example, prompt=(*turns[:-1], last))
+        start = tokenizer.encode_prompt(extended.prompt, extended.tools)
+        if len(start) > longest:
+            self.session.lost = t(
+                "with what `reset` of the environment returned, the prompt has {n} tokens", len(start)
+            )
+            return
+        self.session.example = extended
+        self.start = list(start)
+        self.images = images_of(start)
+        self.opening = text
 
     def hear(self, sample: Sample, tokenizer: ChatTokenizer, longest: float) -> None:
-        """Add a turn of the model and the answer to it. The conversation ends where no further turn fits into `longest` tokens."""
+        """Add a model turn and the reply to it. The conversation ends if no further turn fits in `longest` tokens."""
         self.turns.append([len(self.ids), len(self.ids) + len(sample.ids)])
         self.ids += sample.ids
         self.samples.append(sample)
         reply = self.session.answer(tokenizer.decode(sample.ids)[: sample.text_end].strip())
         self.rewards.append(reply.reward)
-        imagines = self.images is not None and bool(
-            (self.images.reader.token_ids == sample.ids[-1]).any()
-        )  # an image that nobody can read
-        if sample.finish == "length" or reply.over or imagines:
-            self.finish = sample.finish if not self.session.lost else "length"
+        # A sampled image token has no pixels, so the model could not read the conversation any more.
+        sampled_image = self.images is not None and bool((self.images.reader.token_ids == sample.ids[-1]).any())
+        if sample.finish == "length" or reply.over or sampled_image:
+            self.finish = "length" if self.session.lost else sample.finish
             return
         between = [] if sample.ids[-1] in tokenizer.turn_ends else [tokenizer.turn_end]
         between += tokenizer.encode_between(reply.messages)
@@ -86,7 +93,7 @@ class Conversation:
             self.ids += between
 
     def sample(self) -> Sample:
-        """The whole response, once it has ended."""
+        """Return the finished conversation as one sample."""
         assert self.finish is not None
         last, state = self.session.end()
         rewards = [reward for reward in (*self.rewards, last) if reward is not None]
@@ -94,15 +101,16 @@ class Conversation:
         messages, lists = json.loads(json.dumps([self.session.messages, self.session.lists], default=str))
         counts = self.session.calls, self.session.failures
         dialogue = Dialogue(self.start, self.turns, self.rewards, total, messages, state, *counts, self.opening, lists)
-        logp, drawn = (np.concatenate([getattr(s, name) for s in self.samples]) for name in ("logp", "drawn_logp"))
-        return Sample(self.prompt, self.number, tuple(self.ids), self.finish, logp, drawn, None, dialogue)
+        logp = np.concatenate([sample.logp for sample in self.samples])
+        drawn_logp = np.concatenate([sample.drawn_logp for sample in self.samples])
+        return Sample(self.prompt, self.number, tuple(self.ids), self.finish, logp, drawn_logp, None, dialogue)
 
 
 @dataclass(frozen=True)
 class Conversations:
-    """Samples as `engine` does, but conversations: `examples` are the records of the prompts.
+    """A `Sampler` that wraps `engine` to sample multi-turn conversations. `examples` are the prompts' records.
 
-    All of them take a turn together, and their environments answer while others are still being sampled.
+    All conversations take a turn together, and environments reply while other turns are still being sampled.
     """
 
     engine: Sampler
@@ -110,13 +118,13 @@ class Conversations:
     environment: Environment
     examples: Sequence[Example]
     max_length: float = math.inf
-    """Most tokens of a conversation."""
+    """Maximum number of tokens in a conversation."""
     together: int | None = None
-    """How many conversations go on at the same time; None: all."""
+    """Maximum number of concurrent conversations; None means all."""
 
     @property
     def window(self) -> int | None:
-        """That of the model."""
+        """The model's context window."""
         return self.engine.window
 
     def generate(
@@ -130,58 +138,63 @@ class Conversations:
     ) -> Iterator[Sample]:
         """See `Sampler`."""
         waiting = deque((i, number) for i, numbers in enumerate(numbers_of(prompts, n)) for number in numbers)
-        talking: list[Conversation] = []
-        longest = lambda: min(self.max_length, self.window or math.inf) - sampling.max_new_tokens
+        active: list[Conversation] = []
+
+        def longest() -> float:
+            return min(self.max_length, self.window or math.inf) - sampling.max_new_tokens
+
         with ThreadPoolExecutor(AT_ONCE) as pool:
-            while waiting or talking:
-                room = (self.together or len(waiting)) - len(talking)
+            while waiting or active:
+                room = (self.together or len(waiting)) - len(active)
                 new = [waiting.popleft() for _ in range(min(room, len(waiting)))]
-                begun = [pool.submit(self._begin, i, number, prompts[i], seed, longest()) for i, number in new]
-                talking += [future.result() for future in begun]
+                starting = [pool.submit(self._begin, i, number, prompts[i], seed, longest()) for i, number in new]
+                active += [future.result() for future in starting]
                 answered: list[Future[None]] = []
-                for one, sample in self._next_turns(talking, sampling, seed, should_stop):
-                    answered.append(pool.submit(one.hear, sample, self.tokenizer, longest()))
+                for conversation, sample in self._next_turns(active, sampling, seed, should_stop):
+                    answered.append(pool.submit(conversation.hear, sample, self.tokenizer, longest()))
                 for future in answered:
                     future.result()
-                if len(answered) < len(talking) or should_stop():
+                if len(answered) < len(active) or should_stop():
                     return
                 failpoint("rollout.turn")
-                yield from pool.map(Conversation.sample, [one for one in talking if one.finish is not None])
-                talking = [one for one in talking if one.finish is None]
+                finished = [conversation for conversation in active if conversation.finish is not None]
+                yield from pool.map(Conversation.sample, finished)
+                active = [conversation for conversation in active if conversation.finish is None]
 
     def _begin(self, prompt: int, number: int, start: Sequence[int], seed: int, longest: float) -> Conversation:
-        own_seed = int(np.random.SeedSequence([seed, self._draw(prompt, number)]).generate_state(1)[0])
-        conversation = Conversation(prompt, number, Session(self.environment, self.examples[prompt], own_seed), start)
+        session_seed = int(np.random.SeedSequence([seed, self._random_stream(prompt, number)]).generate_state(1)[0])
+        session = Session(self.environment, self.examples[prompt], session_seed)
+        conversation = Conversation(prompt, number, session, start)
         conversation.begin(self.tokenizer, longest)
         return conversation
 
-    def _draw(self, prompt: int, number: int) -> int:
-        """What a conversation's random numbers depend on: its record, also where another one has the same prompt, and its number."""
+    def _random_stream(self, prompt: int, number: int) -> int:
+        """Return the id of a conversation's random stream. It differs between records with the same prompt."""
         record = hashlib.blake2b(self.examples[prompt].id.encode(), digest_size=3).digest()
         return (int.from_bytes(record, "little") << 32) + number
 
     def _next_turns(
-        self, talking: Sequence[Conversation], sampling: Sampling, seed: int, should_stop: Callable[[], bool]
+        self, active: Sequence[Conversation], sampling: Sampling, seed: int, should_stop: Callable[[], bool]
     ) -> Iterator[tuple[Conversation, Sample]]:
-        """The model's next turn in each conversation. Those that are still equal are read once."""
-        groups: dict[tuple[int, ...], dict[int, Conversation]] = {}
-        for one in talking:
-            groups.setdefault((one.prompt, *one.context), {})[self._draw(one.prompt, one.number)] = one
-        same = list(groups.values())
-        contexts = [next(iter(each.values())).context for each in same]
-        for sample in self.engine.generate(
-            contexts, [list(each) for each in same], sampling, seed, should_stop=should_stop
-        ):
-            yield same[sample.prompt][sample.number], sample
+        """Sample the model's next turn in each conversation. Identical contexts share one prefill."""
+        by_context: dict[tuple[int, ...], dict[int, Conversation]] = {}
+        for conversation in active:
+            group = by_context.setdefault((conversation.prompt, *conversation.context), {})
+            group[self._random_stream(conversation.prompt, conversation.number)] = conversation
+        groups = list(by_context.values())
+        contexts = [next(iter(group.values())).context for group in groups]
+        streams = [list(group) for group in groups]
+        for sample in self.engine.generate(contexts, streams, sampling, seed, should_stop=should_stop):
+            yield groups[sample.prompt][sample.number], sample
 
 
 def transcript(messages: Sequence[Mapping[str, Any]]) -> str:
-    """A conversation to read."""
+    """Format a conversation as readable text."""
     lines = []
     for turn in messages:
         calls = [
-            f"{one['function']['name']}({json.dumps(one['function']['arguments'])})"
-            for one in turn.get("tool_calls", ())
+            f"{call['function']['name']}({json.dumps(call['function']['arguments'])})"
+            for call in turn.get("tool_calls", ())
         ]
         lines.append(f"[{turn['role']}] {' '.join(filter(None, [turn['content'], *calls]))}")
     return "\n".join(lines)

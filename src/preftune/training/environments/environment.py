@@ -1,13 +1,13 @@
-"""Environments and tools: opened once for a run, with a `Session` for each conversation.
+"""RL environments and tool calling: loaded once per run, with a `Session` for each conversation (episode).
 
 An environment is a class. It can have
 
-- `reset(**columns)`: begins a conversation; a text that it returns is added to the last message of the prompt,
-- `step(messages)`: returns the next messages (a text is a user turn), a reward or None, and whether the conversation is over,
-- `get_reward()`: the reward at the end.
+- `reset(**columns)`: starts a conversation; a returned text is appended to the last message of the prompt,
+- `step(messages)`: returns the next messages (a text is a user turn), a reward or None, and whether it is done,
+- `get_reward()`: returns the final reward.
 
-Without a `step` that takes `messages`, its public methods are tools, as in TRL. Several environments are a dictionary, as in TRL too: the
-column `environment` of each record names its own.
+Without a `step` that takes `messages`, its public methods are tools, as in TRL. Several environments form a dictionary,
+also as in TRL: the column `environment` of each record selects one.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _NO_TOOLS = ("reset", "get_reward")
 
 @dataclass(frozen=True)
 class Limits:
-    """Where a conversation ends if neither the model nor the environment ends it before."""
+    """Limits that end a conversation if neither the model nor the environment does."""
 
     turns: int = 8
     """Turns of the model."""
@@ -52,14 +52,19 @@ class Limits:
 
 
 def limited(call: Callable[[], Any], seconds: float) -> Any:
-    """What `call` returns, also if it is `async`. Raises TimeoutError; a call that hangs keeps its thread until the process ends."""
+    """Return the result of `call`, which may be `async`, or raise TimeoutError after `seconds`.
+
+    A call that hangs keeps its thread until the process exits.
+    """
     result: Future[Any] = Future()
 
     def run() -> None:
         try:
             returned = call()
-            result.set_result(asyncio.run(returned) if inspect.iscoroutine(returned) else returned)
-        except BaseException as error:  # the caller gets it
+            if inspect.iscoroutine(returned):
+                returned = asyncio.run(returned)
+            result.set_result(returned)
+        except BaseException as error:  # re-raised in the caller
             result.set_exception(error)
 
     Thread(target=run, name="environment", daemon=True).start()
@@ -68,7 +73,7 @@ def limited(call: Callable[[], Any], seconds: float) -> Any:
 
 @dataclass
 class Environment:
-    """Tools by name, and the class that makes an environment for each conversation."""
+    """The tools by name, and the factory that creates an environment instance for each conversation."""
 
     factory: Callable[[], Any] | None
     functions: Mapping[str, Callable[..., Any]]
@@ -76,30 +81,29 @@ class Environment:
     code: dict[str, str] = field(default_factory=dict)
     """Hashes of the user's code by name."""
     free: list[Any] = field(default_factory=list)
-    """Objects whose conversations are over: `reset` begins the next one."""
+    """Idle instances, which `reset` prepares for the next conversation."""
     several: Mapping[str, Environment] = field(default_factory=dict)
-    """Where each record has an environment of its own: by the value of its column `environment`."""
+    """Per-record environments, by the value of the column `environment`."""
     schemas: tuple[dict[str, Any], ...] = field(init=False, default=())
-    """The tools as the chat template describes them."""
+    """The JSON schemas of the tools, for the chat template."""
     rewards: bool = field(init=False, default=False)
     """Whether it gives rewards."""
 
     def __post_init__(self) -> None:
         instance = self.instance()
-        self.rewards = (
-            hasattr(instance, "get_reward") or steps(instance) or any(one.rewards for one in self.several.values())
-        )
+        children_reward = any(environment.rewards for environment in self.several.values())
+        self.rewards = hasattr(instance, "get_reward") or steps(instance) or children_reward
         self.schemas = tuple(_schema(function) for function in self.tools_of(instance).values())
         self.release(instance)
 
     @classmethod
     def open(cls, word: str | None, tools: Sequence[str], limits: Limits) -> Environment | None:
-        """The environment and the tools of a config; None if it has neither. Raises UserError for one that cannot be used."""
+        """Load a config's environment and tools, or return None if it has neither. Raises UserError if unusable."""
         if word is None and not tools:
             return None
         functions = {name: _tool(name) for name in tools}
-        by_name = {one.__name__: one for one in functions.values()}
-        code = {name: code_hash(one, name) for name, one in functions.items() if name not in TOOLS}
+        by_name = {function.__name__: function for function in functions.values()}
+        code = {name: code_hash(function, name) for name, function in functions.items() if name not in TOOLS}
         if word is None:
             return cls(None, by_name, limits, code)
         loaded: Any = load(word, "environment")
@@ -110,11 +114,11 @@ class Environment:
 
     @property
     def reads_rows(self) -> bool:
-        """Whether rows with the same prompt are prompts of their own, because an environment reads their other columns."""
+        """Whether rows with the same prompt stay separate, because an environment reads their other columns."""
         return self.factory is not None or bool(self.several)
 
     def of(self, example: Example) -> Environment:
-        """The environment of this record. Raises UserError if it names none of several."""
+        """Return the environment of this record. Raises UserError if there are several and it names none of them."""
         if not self.several:
             return self
         name = str(example.meta.get("environment"))
@@ -124,16 +128,16 @@ class Environment:
         return self.several[name]
 
     def with_tools(self, examples: Sequence[Example]) -> list[Example]:
-        """The records with the descriptions of their tools, for the chat template."""
+        """Return the records with their tools' schemas, for the chat template."""
         return [replace(example, tools=(*example.tools, *self.of(example).schemas)) for example in examples]
 
     def require_readable_calls(self, template: Template) -> None:
-        """Raise UserError where a model with this chat template would call tools in a form that is not read."""
+        """Raise UserError if this chat template writes tool calls in a format that cannot be parsed."""
         if self.schemas and template.shows_calls:
             require_readable_calls(template, self.schemas)
 
     def instance(self) -> Any:
-        """An object for one conversation."""
+        """Return an instance for one conversation, reusing an idle one if possible."""
         if self.factory is None:
             return None
         with suppress(IndexError):  # none is free, or another thread was faster
@@ -144,23 +148,23 @@ class Environment:
             raise _failed(self.factory, "cannot be made", error) from error
 
     def release(self, instance: Any) -> None:
-        """Keep the object for another conversation, if it can begin one."""
+        """Keep the instance for another conversation, if it has `reset`."""
         if hasattr(instance, "reset"):
             self.free.append(instance)
 
     def tools_of(self, instance: Any) -> dict[str, Callable[..., Any]]:
-        """The tools in a conversation with this object."""
+        """Return the tools of a conversation with this instance."""
         if instance is None or steps(instance):
             return dict(self.functions)
-        names = [name for name, _ in inspect.getmembers(type(instance), inspect.isfunction)]
-        return {
-            **self.functions,
-            **{name: getattr(instance, name) for name in names if name not in _NO_TOOLS and name[0] != "_"},
-        }
+        tools = dict(self.functions)
+        for name, _ in inspect.getmembers(type(instance), inspect.isfunction):
+            if name not in _NO_TOOLS and not name.startswith("_"):
+                tools[name] = getattr(instance, name)
+        return tools
 
 
 def steps(instance: Any) -> bool:
-    """Whether the object answers the model itself. A tool that is called `step` does not take `messages`."""
+    """Return whether the instance has a `step(messages)` method. A tool named `step` does not take `messages`."""
     return hasattr(instance, "step") and "messages" in inspect.signature(instance.step).parameters
 
 
@@ -178,7 +182,7 @@ def _tool(name: str) -> Callable[..., Any]:
 def _schema(function: Callable[..., Any]) -> dict[str, Any]:
     try:
         schema: dict[str, Any] = get_json_schema(function)
-    except Exception as error:  # it has several kinds of errors for what is missing
+    except Exception as error:  # transformers raises several error types for missing hints and docs
         fix = "Give each argument a type hint and a line in the docstring, below `Args:`."
         raise UserError(
             t("this function cannot be a tool: {error}", " ".join(str(error).split())), where=function.__name__, fix=fix
@@ -195,7 +199,7 @@ def _failed(what: Any, how: str, error: BaseException) -> UserError:
 
 @dataclass(frozen=True)
 class EnvironmentReply:
-    """What follows a turn of the model."""
+    """The environment's reply to a turn of the model."""
 
     messages: tuple[Message, ...] = ()
     reward: float | None = None
@@ -210,65 +214,71 @@ class Session:
         self.instance = self.environment.instance()
         self.tools = self.environment.tools_of(self.instance)
         self.messages: list[dict[str, Any]] = []
-        """What was said after the prompt."""
+        """The messages after the prompt."""
         self.lists: dict[str, list[Any]] = {}
-        """Results of tools that are lists, by the id of the call."""
+        """Tool results that are lists, by call id."""
         self.calls = self.failures = 0
         self.lost = ""
-        """Why the environment cannot go on: the conversation then ends without a score."""
+        """Why the environment cannot continue. The conversation then ends without a score."""
         self._began = time.monotonic()
         self._busy = False
-        """Whether a tool that took too long may still change the environment."""
+        """Whether a tool that timed out may still modify the environment."""
 
     @property
     def seconds_left(self) -> float:
-        """Time that the conversation still has."""
+        """Seconds until the conversation times out."""
         return self._began + self.environment.limits.seconds - time.monotonic()
 
     def begin(self) -> str | None:
-        """Begin the conversation; returns what is added to the prompt."""
+        """Reset the environment, and return the text to append to the prompt."""
         if not hasattr(self.instance, "reset"):
             return None
-        columns, parameters = (
-            {"seed": self.seed, **row_of(self.example)},
-            inspect.signature(self.instance.reset).parameters,
-        )
-        takes_all = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
-        text = self._ask(
-            self.instance.reset, **{name: value for name, value in columns.items() if takes_all or name in parameters}
-        )
+        columns = {"seed": self.seed, **row_of(self.example)}
+        parameters = inspect.signature(self.instance.reset).parameters
+        takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+        arguments = {name: value for name, value in columns.items() if takes_all or name in parameters}
+        text = self._call_environment(self.instance.reset, **arguments)
         return None if text is None else str(text)
 
     def answer(self, text: str) -> EnvironmentReply:
-        """What the tools or the environment answer to a turn of the model."""
-        content, calls = calls_in(text, self.environment.schemas) if self.tools else (text, [])
-        if calls:
-            return self._call_all(content, calls)
+        """Return the reply of the tools or the environment to a turn of the model."""
+        if self.tools:
+            content, calls = calls_in(text, self.environment.schemas)
+            if calls:
+                return self._call_all(content, calls)
         self.messages.append({"role": "assistant", "content": text})
         if self.lost or self.instance is None or not steps(self.instance):
             return EnvironmentReply(over=True)
         prompt = self.example.prompt
-        before = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else [_plain(turn) for turn in prompt]
-        returned = self._ask(self.instance.step, [*before, *map(dict, self.messages)])
+        if isinstance(prompt, str):
+            history = [{"role": "user", "content": prompt}]
+        else:
+            history = [_plain(turn) for turn in prompt]
+        returned = self._call_environment(self.instance.step, [*history, *map(dict, self.messages)])
         if self.lost:
             return EnvironmentReply(over=True)
-        reply = self._reply(returned)
+        reply = self._parse_step_result(returned)
         self.messages += map(_plain, reply.messages)
         return reply
 
     def end(self) -> tuple[float | None, dict[str, Any]]:
-        """The reward at the end, if the environment has one, and copies of its attributes and properties that are plain data."""
-        reward = self._ask(self.instance.get_reward) if hasattr(self.instance, "get_reward") and not self.lost else None
+        """End the conversation. Return the final reward, if any, and copies of the instance's plain-data attributes."""
+        reward = None
+        if hasattr(self.instance, "get_reward") and not self.lost:
+            reward = self._call_environment(self.instance.get_reward)
         attributes = dict(getattr(self.instance, "__dict__", {}))
         for name, member in inspect.getmembers(type(self.instance), lambda member: isinstance(member, property)):
-            attributes[name] = None if self.lost or name[0] == "_" else self._ask(member.fget, self.instance)
+            if self.lost or name.startswith("_"):
+                attributes[name] = None
+            else:
+                attributes[name] = self._call_environment(member.fget, self.instance)
         state = _copied({name: value for name, value in attributes.items() if name[0] != "_"})
-        if not (self.lost or self._busy):  # from here on another conversation may change the environment
+        if not (self.lost or self._busy):  # from here on another conversation may modify the instance
             self.environment.release(self.instance)
         return None if reward is None else float(reward), state
 
-    def _ask(self, method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        """What a method of the environment returns. One that hangs ends the conversation, one that fails the run."""
+    def _call_environment(self, method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        """Call a method of the environment. A timeout ends the conversation, and an exception ends the run."""
         try:
             return limited(lambda: method(*arguments, **named), self.environment.limits.call)
         except TimeoutError:
@@ -280,15 +290,19 @@ class Session:
         except Exception as error:  # a user's class may raise anything
             raise _failed(self.instance, t("fails in `{method}`", method.__name__), error) from error
 
-    def _reply(self, returned: Any) -> EnvironmentReply:
+    def _parse_step_result(self, returned: Any) -> EnvironmentReply:
         try:
             next_turns, reward, over = returned
-            several = [next_turns] if isinstance(next_turns, str | Mapping) else next_turns or []
-            turns = [{"role": "user", "content": turn} if isinstance(turn, str) else dict(turn) for turn in several]
+            if isinstance(next_turns, str | Mapping):
+                next_turns = [next_turns]
+            turns = [_as_message_dict(turn) for turn in next_turns or []]
             messages = tuple(Message(turn.pop("role"), str(turn.pop("content")), turn) for turn in turns)
             reply = EnvironmentReply(messages, None if reward is None else float(reward), bool(over))
         except (TypeError, ValueError, KeyError):
-            fix = "It must return the next messages (a text, or a list of messages), a reward or None, and whether it is over."
+            fix = (
+                "It must return the next messages (a text, or a list of messages), a reward or None, "
+                "and whether it is over."
+            )
             raise UserError(
                 t("`step` of the environment returned {returned!r:.80}", returned),
                 where=type(self.instance).__name__,
@@ -304,15 +318,14 @@ class Session:
         return reply
 
     def _call_all(self, content: str, calls: Sequence[Call]) -> EnvironmentReply:
-        """Call the tools in order; their results are messages."""
-        by_id = {
-            f"call{self.calls + n:05}": call for n, call in enumerate(calls)
-        }  # nine characters, which Mistral's template wants
-        asked = [
-            {"id": id, "type": "function", "function": {"name": c.name, "arguments": c.arguments}}
-            for id, c in by_id.items()
+        """Call the tools in order, and return their results as messages."""
+        # Mistral's chat template requires call ids of nine characters.
+        by_id = {f"call{self.calls + n:05}": call for n, call in enumerate(calls)}
+        tool_calls = [
+            {"id": id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}
+            for id, call in by_id.items()
         ]
-        self.messages.append({"role": "assistant", "content": content, "tool_calls": asked})
+        self.messages.append({"role": "assistant", "content": content, "tool_calls": tool_calls})
         results = {id: self._call(call) for id, call in by_id.items()}
         self.lists |= {id: result for id, result in results.items() if isinstance(result, list)}
         turns = [
@@ -322,7 +335,7 @@ class Session:
         return EnvironmentReply(tuple(turns))
 
     def _call(self, call: Call) -> str | list[Any]:
-        """What the tool returns, as text if it is no list. One that fails or hangs gives a text that says so."""
+        """Call a tool and return its result as a list or as text. A failure or timeout becomes an error text."""
         self.calls += 1
         seconds = max(0.0, min(self.environment.limits.call, self.seconds_left))
         try:
@@ -339,15 +352,21 @@ class Session:
         return str({"error": problem})
 
 
+def _as_message_dict(turn: Any) -> dict[str, Any]:
+    if isinstance(turn, str):
+        return {"role": "user", "content": turn}
+    return dict(turn)
+
+
 def _plain(turn: Message) -> dict[str, Any]:
     return {"role": turn.role, "content": turn.content, **turn.extra}
 
 
 def _copied(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Copies of the values that are plain data: those that JSON gives back as they are."""
+    """Return copies of the values that survive a JSON round trip unchanged."""
     copies = {}
     for name, value in values.items():
-        with suppress(TypeError, ValueError, RuntimeError):  # the last where a call that took too long still changes it
+        with suppress(TypeError, ValueError, RuntimeError):  # RuntimeError: a timed-out call still modifies it
             copy = json.loads(json.dumps(value))
             if copy == value:
                 copies[name] = copy

@@ -1,4 +1,4 @@
-"""Tools that every model can use: a calculator, and Python in a sandbox."""
+"""Built-in tools: a calculator, and a sandboxed Python interpreter."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Iterated methods: rounds of sampling, scoring, selecting and training."""
+"""Iterated methods (rejection sampling, RAFT, iterative DPO): rounds of sampling, scoring, selecting and training."""

@@ -1,4 +1,4 @@
-"""What a run in rounds reads and tries before the first one, so that mistakes show early."""
+"""Setup of an iterated run: prompts, judge and settings are validated before the first round."""
 
 from __future__ import annotations
 
@@ -33,21 +33,22 @@ from preftune.training.setup import find_model, other_inputs, usable_prompts, wi
 
 
 class RoundsRun(PreparedRun):
-    """Training in rounds. Prompts, judge and settings are tried before the first one."""
+    """An iterated run. Prompts, judge and settings are validated before the first round."""
 
     def __init__(self, method: Method, config: RoundsConfig, world: Processes) -> None:
-        self.method, self.config, self.device = method, config, world.device
+        self.method = method
+        self.config = config
+        self.device = world.device
         splits = read_splits(config, prompts=True, every_row=config.every_row, reads=config.reads)
         training_config(config, config.model, Path("selected.jsonl"), Path(config.output))
         self.source, self.tokenizer = find_model(config)
         self.prompts, self.held_out, notices = usable_prompts(splits, self.tokenizer, config)
-        begun = None if config.restart else read_manifest(Path(config.output))
-        if self.tokenizer.keeps_plain_prompts and not (
-            begun and begun.rules == 1
-        ):  # also where the selected responses alone would not say so
-            self.config = config = config.model_copy(
-                update={"data": config.data.model_copy(update={"template": "none"})}
-            )
+        manifest = None if config.restart else read_manifest(Path(config.output))
+        legacy = manifest is not None and manifest.rules == 1
+        if self.tokenizer.keeps_plain_prompts and not legacy:
+            # Make it explicit: a round could not always infer it from the selected responses alone.
+            data = config.data.model_copy(update={"template": "none"})
+            self.config = config = config.model_copy(update={"data": data})
         require_room(
             [*self.prompts, *self.held_out],
             self.tokenizer,
@@ -64,7 +65,7 @@ class RoundsRun(PreparedRun):
         self.model_hash = load.fingerprint(self.source)
 
     def check(self) -> Iterator[Line]:
-        """What was tried before, and that the model can be loaded."""
+        """Yield the results of the validation so far, and check that the model loads."""
         yield Line("prompts", True, t("{n} to train on, {held_out} held out", len(self.prompts), len(self.held_out)))
         yield Line("judge", True, "answers for a response to the first prompt")
         policy = open_policy(self.source, compute=self.compute, device=self.device)
@@ -73,11 +74,13 @@ class RoundsRun(PreparedRun):
         )
 
     def train(self, job: Job) -> None:
-        """All rounds; the model of the last one is the final model."""
-        config, say = self.config, partial(job.console.print, soft_wrap=True)
+        """Run all rounds. The model of the last one is the final model."""
+        config = self.config
+        say = partial(job.console.print, soft_wrap=True)
         line = "{title} of {model}: {rounds} rounds on {n} prompts, {held_out} held out, {type} on {device}."
-        prompts, compute = (len(self.prompts), len(self.held_out)), str(self.compute).removeprefix("torch.")
-        say(t(line, t(self.method.title), self.source.name, config.rounds, *prompts, compute, self.device.type))
+        counts = (len(self.prompts), len(self.held_out))
+        dtype = str(self.compute).removeprefix("torch.")
+        say(t(line, t(self.method.title), self.source.name, config.rounds, *counts, dtype, self.device.type))
         job.stop.patient = True
         rounds = Rounds(job, config, self.prompts, self.held_out, self.judge, self.compute)
         try:
@@ -88,12 +91,18 @@ class RoundsRun(PreparedRun):
         if job.world.first and last.is_dir():
             final = job.output / FINAL
             shutil.rmtree(final, ignore_errors=True)
-            shutil.copytree(last, final) if config.keep_models else last.replace(final)
+            if config.keep_models:
+                shutil.copytree(last, final)
+            else:
+                last.replace(final)
         if job.directory is not None:
             write_card(job.directory)
         if gain:
             rounds.write(job.output / CHANGE_FILE, gain)
-            line = "Held-out score from start to end: {change:+.3f} ({low:+.3f} to {high:+.3f}), {n} prompts, 95% interval."
+            line = (
+                "Held-out score from start to end: {change:+.3f} ({low:+.3f} to {high:+.3f}), {n} prompts, "
+                "95% interval."
+            )
             say(t(line, gain["change"], gain["low"], gain["high"], gain["prompts"]))
         say(t("Done: {output}/final is a plain Hugging Face model.", config.output))
 
@@ -113,7 +122,7 @@ def require_room(prompts: Sequence[Example], tokenizer: ChatTokenizer, max_lengt
 def working_judge(
     config: RoundsConfig, compute: torch.dtype, device: torch.device, prompts: Sequence[Example]
 ) -> Opened:
-    """The judge, which has checked all `prompts` and scored a response to the first."""
+    """Open the judge, have it validate all `prompts`, and score a trial response to the first."""
     sizes = {"max_length": config.max_length, "tokens_per_microbatch": config.tokens_per_microbatch}
     judge = open_judge(config.judge, compute=compute, device=device, **sizes, any_length=True)
     check_records(judge.judge, prompts)

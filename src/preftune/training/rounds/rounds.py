@@ -1,7 +1,8 @@
-"""Rounds of sampling, scoring, selecting and training.
+"""The loop of iterated methods (rejection sampling, iterative DPO): sample, score, select and train in each round.
 
-`rounds/R/` holds round R: its samples, their scores, what was selected, and the training run; `evaluation/R/` what the model after R rounds
-(0: the starting model) answers to the held-out prompts. A step whose file exists is not repeated, so a killed run continues anywhere.
+`rounds/R/` holds round R: its samples, their scores, the selection and the training run. `evaluation/R/` holds the
+responses to the held-out prompts after R rounds (0: the starting model). A phase whose file exists is not repeated, so
+a killed run resumes at any point.
 """
 
 from __future__ import annotations
@@ -56,14 +57,14 @@ from preftune.training.rounds.scores import (
 )
 
 FACTS = "facts.json"
-"""Figures of a finished round or evaluation."""
+"""Metrics of a finished round or evaluation."""
 PENALISED = "penalised.jsonl"
-"""Records with the scores that choose responses, if those are not the judge's own."""
+"""Records with the KL-penalized scores that select responses, if there is a penalty."""
 
 
 @dataclass
 class Rounds:
-    """A run in rounds under way."""
+    """Runs the rounds of an iterated method."""
 
     job: Job
     config: RoundsConfig
@@ -78,56 +79,63 @@ class Rounds:
         self._agreement: dict[str, float] = {}
 
     def run(self) -> dict[str, Any]:
-        """Every round, with an evaluation before the first and after each; returns how the held-out score changed from first to last."""
+        """Run all rounds, evaluating before the first and after each. Return the total change in held-out score."""
         if self.job.directory is not None:
-            self.job.directory.metrics.truncate(-1)  # its rows are written again from the facts
+            self.job.directory.metrics.truncate(-1)  # its rows are rewritten from the stored metrics
         evaluations = []
         for number in range(self.config.rounds + 1):
             if number:
                 self._log(number, "train", self._round(number))
             if self.held_out:
-                facts = self._evaluate(number)
-                evaluations.append(facts["scores"])
-                self._log(number, "eval", facts)
+                metrics = self._evaluate(number)
+                evaluations.append(metrics["scores"])
+                self._log(number, "eval", metrics)
                 self.job.console.print(
-                    t("Held out, after {number} rounds: {figures}", number, score_words(facts)), soft_wrap=True
+                    t("Held out, after {number} rounds: {figures}", number, score_words(metrics)), soft_wrap=True
                 )
         self._compare_server()
         self._write_responses()
-        return change(evaluations[0], evaluations[-1]) if evaluations else {}
+        if not evaluations:
+            return {}
+        return change(evaluations[0], evaluations[-1])
 
     def _write_responses(self) -> None:
-        """Show in the report what the first and the last model answered to some held-out prompts."""
+        """Save the first and the last model's responses to some held-out prompts, for the report."""
         if not self.world.first or not self.held_out or not self.config.show_responses:
             return
-        sides = (
-            list(formats.read(self.folder("evaluation", number) / "samples.jsonl").examples)
-            for number in (0, self.config.rounds)
-        )
-        before, after = (examples[: self.config.show_responses] for examples in sides)
+        before = self._read_evaluation_samples(0)
+        after = self._read_evaluation_samples(self.config.rounds)
         texts = {
-            when: [e.responses[0].text for e in examples] for when, examples in (("before", before), ("after", after))
+            "before": [example.responses[0].text for example in before],
+            "after": [example.responses[0].text for example in after],
         }
         write_responses(self.job.output, before, texts, held_out=True)
 
+    def _read_evaluation_samples(self, number: int) -> list[Example]:
+        examples = formats.read(self.folder("evaluation", number) / "samples.jsonl").examples
+        return list(examples)[: self.config.show_responses]
+
     def folder(self, kind: str, number: int) -> Path:
-        """The folder of round `number`, or of the evaluation after it."""
+        """Return the folder of round `number`, or of the evaluation after it."""
         return self.job.output / kind / str(number)
 
     def close(self) -> None:
-        """End the sampling server, if there is one."""
+        """Stop the sampling server, if there is one."""
         if self._responder is not None:
             self._responder.close()
 
-    # --- one round: sample, score, select, train --------------------------------------------------------------------------------
+    # --- one round: sample, score, select, train ---
 
     def _round(self, number: int) -> dict[str, Any]:
-        """Round `number`, counted from 1: from the model before it to the model after it."""
-        folder, config, console = self.folder("rounds", number), self.config, self.job.console
+        """Run round `number`, counted from 1, and return its metrics."""
+        folder = self.folder("rounds", number)
+        config = self.config
+        console = self.job.console
         if self.world.share((folder / FACTS).exists()):
             return _read(folder / FACTS)
         start = time.monotonic()
-        prompts, title = self._prompts(number), t("Round {number} of {rounds}", number, config.rounds)
+        prompts = self._prompts(number)
+        title = t("Round {number} of {rounds}", number, config.rounds)
         console.print(
             t("{title}: {n} responses to each of {prompts} prompts.", title, config.rollout.n, len(prompts)),
             soft_wrap=True,
@@ -137,23 +145,24 @@ class Rounds:
             folder / "samples.jsonl", number - 1, prompts, config.rollout.n, self._sampling(number), seed
         )
         scored = self._penalise(folder / PENALISED, self._score(folder / "scored.jsonl", sampled), number)
-        facts = self._select(folder / "selected.jsonl", scored, number)
-        console.print(f"{title}: {sentence(facts)}", soft_wrap=True)
-        facts |= self._train(folder, number)
-        facts |= {"seconds": round(time.monotonic() - start, 3), "peak_memory": peak_memory()}
+        metrics = self._select(folder / "selected.jsonl", scored, number)
+        console.print(f"{title}: {sentence(metrics)}", soft_wrap=True)
+        metrics |= self._train(folder, number)
+        metrics |= {"seconds": round(time.monotonic() - start, 3), "peak_memory": peak_memory()}
         failpoint("round.trained")
-        self.write(folder / FACTS, facts)
+        self.write(folder / FACTS, metrics)
         failpoint("round.written")
         if self.world.first:
             shutil.rmtree(folder / "train" / CHECKPOINTS, ignore_errors=True)
         if self.world.first and not config.keep_models:
             for old in range(1, number):
                 shutil.rmtree(self.folder("rounds", old) / "train" / FINAL, ignore_errors=True)
-        return facts
+        return metrics
 
     def _evaluate(self, number: int) -> dict[str, Any]:
-        """The judge's scores of what the model after `number` rounds answers to the held-out prompts."""
-        folder, rollout = self.folder("evaluation", number), self.config.rollout
+        """Sample and score responses to the held-out prompts with the model after `number` rounds."""
+        folder = self.folder("evaluation", number)
+        rollout = self.config.rollout
         if self.world.share((folder / FACTS).exists()):
             return _read(folder / FACTS)
         start = time.monotonic()
@@ -161,51 +170,63 @@ class Rounds:
         sampled = self._sample(
             folder / "samples.jsonl", number, self.held_out, rollout.eval_n, sampling, self.config.seed
         )
-        facts = evaluated(self._score(folder / "scored.jsonl", sampled))
-        facts |= {"seconds": round(time.monotonic() - start, 3), "peak_memory": peak_memory()}
-        self.write(folder / FACTS, facts)
-        return facts
+        metrics = evaluated(self._score(folder / "scored.jsonl", sampled))
+        metrics |= {"seconds": round(time.monotonic() - start, 3), "peak_memory": peak_memory()}
+        self.write(folder / FACTS, metrics)
+        return metrics
 
     def _sample(
         self, output: Path, rounds: int, examples: Sequence[Example], n: int, sampling: Sampling, seed: int
     ) -> list[Example]:
-        """Responses of the model after `rounds` rounds, as records."""
+        """Sample responses from the model after `rounds` rounds, and return them as records."""
         if self.world.share(output.exists()):
             return list(formats.read(output).examples)
         model = self._model(rounds)
         source = load.locate(model)
-        facts = {"model": load.fingerprint(source), "precision": str(self.compute)}
-        facts |= {"engine": "vllm"} if self.config.rollout.engine is EngineName.vllm else {}
-        draws, seen = dict[str, int](), Counter[str]()
-        for example in examples:  # where each row counts, a prompt may be in several
+        uses_vllm = self.config.rollout.engine is EngineName.vllm
+        fingerprint = {"model": load.fingerprint(source), "precision": str(self.compute)}
+        if uses_vllm:
+            fingerprint["engine"] = "vllm"
+        first_sample: dict[str, int] = {}
+        occurrences = Counter[str]()
+        for example in examples:  # if every row counts, a prompt can occur in several
             key = formats.prompt_key(example)
-            draws[example.id], seen[key] = n * seen[key], seen[key] + 1
-        sample = lambda file, part: sample_to_file(
-            file,
-            part,
-            n,
-            sampling,
-            seed,
-            facts=facts,
-            source=source.name,
-            draws=draws,
-            open_sampler=lambda: self._responder_of(model).open(),
-            console=self.job.console,
-            stop=self.job.stop,
-        )
-        sampled = self._spread(output, examples, sample, alone=self.config.rollout.engine is EngineName.vllm)
+            first_sample[example.id] = n * occurrences[key]
+            occurrences[key] += 1
+
+        def sample_part(file: Path, part: Sequence[Example]) -> list[Example]:
+            return sample_to_file(
+                file,
+                part,
+                n,
+                sampling,
+                seed,
+                facts=fingerprint,
+                source=source.name,
+                draws=first_sample,
+                open_sampler=lambda: self._responder_of(model).open(),
+                console=self.job.console,
+                stop=self.job.stop,
+            )
+
+        sampled = self._spread(output, examples, sample_part, alone=uses_vllm)
         self._phase_done("sampled")
         return sampled
 
     def _score(self, output: Path, examples: Sequence[Example]) -> list[Example]:
-        """The records with the judge's scores."""
+        """Return the records with the judge's scores."""
         if self.world.share(output.exists()):
             return list(formats.read(output).examples)
 
         def score_part(file: Path, part: Sequence[Example]) -> list[Example]:
             with partial_file(file, header(part, self.judge)) as journal:
-                scoring = lambda **progress: score(part, self.judge.judge, journal, **progress)
-                scored = work_through(scoring, self.job.console, "records", len(part), stop=self.job.stop)
+                scored = work_through(
+                    lambda **progress: score(part, self.judge.judge, journal, **progress),
+                    self.job.console,
+                    "records",
+                    len(part),
+                    stop=self.job.stop,
+                )
                 formats.write(scored, file)
             return scored
 
@@ -221,38 +242,55 @@ class Rounds:
         *,
         alone: bool = False,
     ) -> list[Example]:
-        """The records that `make(file, examples)` writes and returns: each process makes its part, or the first one `alone` makes all."""
+        """Run `make(file, examples)` on each process's part, or on rank 0 `alone`, and merge them in `output`."""
         if self.world.size == 1:
             return make(output, examples)
-        own, file = (
-            (examples if self.world.first else []) if alone else self.world.part(examples),
-            self.world.own_file(output),
-        )
-        finished = lambda: list(formats.read(file).examples) if file.exists() else make(file, own)
-        made = [example for part in self.world.gather_results(lambda: finished() if own else []) for example in part]
+        if alone:
+            local_examples = examples if self.world.first else []
+        else:
+            local_examples = self.world.part(examples)
+        file = self.world.own_file(output)
+
+        def make_local_part() -> list[Example]:
+            if not local_examples:
+                return []
+            if file.exists():
+                return list(formats.read(file).examples)
+            return make(file, local_examples)
+
+        results = [example for part in self.world.gather_results(make_local_part) for example in part]
         if self.world.first:
-            formats.write(made, output)
+            formats.write(results, output)
         self.world.share(None)
         file.unlink(missing_ok=True)
-        return made
+        return results
 
     def _penalise(self, output: Path, scored: list[Example], number: int) -> list[Example]:
-        """The records with the scores that choose responses: the judge's, less the divergence from the reference if the method asks so."""
+        """Return the records with the scores for selection: the judge's, minus the method's KL penalty, if any."""
         beta = self.config.method.penalty
         if not beta:
             return scored
         if self.world.share(output.exists()):
             return list(formats.read(output).examples)
         self._compare_server()
-        model, reference, config = self._model(number - 1), self.config.reference or self.config.model, self.config
+        config = self.config
+        model = self._model(number - 1)
+        reference = config.reference or config.model
         ratios = [np.zeros(len(example.responses)) for example in scored]
         if model != reference:
             tokenizer = self._responder_of(model).tokenizer
-            sides = (lambda: self._responder_of(model).policy), (lambda: self._responder_of(reference).policy)
-            ratios = self.world.spread(
-                scored,
-                lambda part: log_ratios(part, *sides, tokenizer, config.max_length, config.tokens_per_microbatch),
-            )
+
+            def compute_part(part: Sequence[Example]) -> list[np.ndarray]:
+                return log_ratios(
+                    part,
+                    lambda: self._responder_of(model).policy,
+                    lambda: self._responder_of(reference).policy,
+                    tokenizer,
+                    config.max_length,
+                    config.tokens_per_microbatch,
+                )
+
+            ratios = self.world.spread(scored, compute_part)
         records = penalised(scored, ratios, beta)
         if self.world.first:
             formats.write(records, output)
@@ -260,13 +298,16 @@ class Rounds:
         return records
 
     def _select(self, output: Path, scored: Sequence[Example], number: int) -> dict[str, Any]:
-        """Write the records to learn, from this round's responses or from all rounds'; returns what that did to the scores."""
+        """Select the training records from this round's or all rounds' responses, write them, and return metrics."""
         pool = list(scored)
         if self.config.pool == "all":
             name = PENALISED if self.config.method.penalty else "scored.jsonl"
-            earlier = (formats.read(self.folder("rounds", r) / name).examples for r in range(1, number))
-            pool = merged([*(example for examples in earlier for example in examples), *scored])
-        known, unscored = [scores for e in scored if (scores := scores_of(e))], without_score(scored)
+            earlier: list[Example] = []
+            for previous in range(1, number):
+                earlier += formats.read(self.folder("rounds", previous) / name).examples
+            pool = merged([*earlier, *scored])
+        known = [scores for scores in map(scores_of, scored) if scores]
+        unscored = without_score(scored)
         where = str(output.with_name("scored.jsonl"))
         if not known:
             what = t("the judge could score none of the {unscored} responses of round {number}", unscored, number)
@@ -277,7 +318,10 @@ class Rounds:
             raise UserError(
                 t("round {number} leaves nothing to learn: none of {total} responses is kept", number, total),
                 where=where,
-                fix="Sample more or longer responses, lower method.at_least, or start from a model that can do some of the task.",
+                fix=(
+                    "Sample more or longer responses, lower method.at_least, "
+                    "or start from a model that can do some of the task."
+                ),
             )
         if self.world.first and not output.exists():
             formats.write(selection.examples, output)
@@ -297,7 +341,7 @@ class Rounds:
         }
 
     def _train(self, folder: Path, number: int) -> dict[str, Any]:
-        """Train on the selected records, by an ordinary run in the round's folder."""
+        """Train on the selected records, as an ordinary offline run in the round's folder."""
         self._compare_server()
         self._responder = None
         gc.collect()
@@ -312,17 +356,17 @@ class Rounds:
             **self._agreement,
         }
 
-    # --- what they need ---------------------------------------------------------------------------------------------------------
+    # --- models, prompts and files ---
 
     def _model(self, rounds: int) -> str:
-        """The model after this many rounds."""
+        """Return the path or name of the model after this many rounds."""
         if rounds == 0:
             return self.config.model
-        own = self.folder("rounds", rounds) / "train" / FINAL
-        return str(own if own.is_dir() else self.job.output / FINAL)
+        path = self.folder("rounds", rounds) / "train" / FINAL
+        return str(path if path.is_dir() else self.job.output / FINAL)
 
     def _responder_of(self, model: str) -> Responder:
-        """What samples from the model and loads it, kept as long as it is the same one."""
+        """Return a responder for the model, reusing the previous one if the model is the same."""
         if self._responder is None or self._responder.model != model:
             self._compare_server()
             self._responder = None
@@ -343,13 +387,14 @@ class Rounds:
         return self._responder
 
     def _compare_server(self) -> None:
-        """End the sampling server, if there is one, and note how its log-probabilities agreed with the model's own."""
+        """Stop the sampling server, if there is one, and record how well its log-probabilities match the model's."""
         if self._responder is not None and self._responder.serves:
             self._agreement = self._responder.compare()
 
     def _prompts(self, number: int) -> list[Example]:
-        """The prompts of round `number`: all, or the next ones of shuffled passes."""
-        prompts, count = list(self.prompts), self.config.rollout.prompts
+        """Return the prompts of round `number`: all, or the next ones of shuffled epochs."""
+        prompts = list(self.prompts)
+        count = self.config.rollout.prompts
         if count is None or count >= len(prompts):
             return prompts
         order: list[int] = []
@@ -359,7 +404,7 @@ class Rounds:
         return [prompts[i] for i in chosen]
 
     def _sampling(self, number: int) -> Sampling:
-        """How round `number` samples."""
+        """Return the sampling parameters of round `number`."""
         rollout = self.config.rollout
         return Sampling.of(self.config, rollout.temperature_of(max(1, min(number, self.config.rounds))))
 
@@ -370,33 +415,34 @@ class Rounds:
             raise self.job.stop.stopped(t("The responses are {folder}", name))
 
     def write(self, path: Path, facts: dict[str, Any]) -> None:
-        """Write a JSON file, in the first process."""
+        """Write a JSON file on rank 0."""
         if self.world.first:
             path.parent.mkdir(parents=True, exist_ok=True)
             replace_file(path, json.dumps(facts, indent=1).encode())
 
-    def _log(self, number: int, kind: Kind, facts: dict[str, Any]) -> None:
-        """One row of the metrics: a round is a step."""
-        self.job.log(number, kind, {key: value for key, value in facts.items() if isinstance(value, int | float)})
+    def _log(self, number: int, kind: Kind, metrics: dict[str, Any]) -> None:
+        """Log the numeric metrics as one row, with the round as its step."""
+        self.job.log(number, kind, {key: value for key, value in metrics.items() if isinstance(value, int | float)})
 
 
 def _read(path: Path) -> dict[str, Any]:
-    facts: dict[str, Any] = json.loads(path.read_text())
-    return facts
+    metrics: dict[str, Any] = json.loads(path.read_text())
+    return metrics
 
 
 def training_config(config: RoundsConfig, model: str, data: Path, output: Path) -> tuple[str, RunConfig]:
-    """The method that trains a round, and its config: the run's settings with the round's model, data and folder."""
+    """Return the method and config that train a round: the run's settings with the round's model, data and folder."""
     name, options = config.method.trained_by()
     method = find(name)
     shared = config.model_dump(mode="json", include=set(RunConfig.model_fields))
-    own = {
+    per_round = {
         "use": name,
         "model": model,
         "data": {"path": [str(data)], "template": config.data.template, "system": config.data.system},
         "output": str(output),
         "method": options,
     }
-    alone = {"eval_data": None, "eval_fraction": 0.0, "resume": "auto", "report_to": (), "show_responses": 0}
-    alone |= {} if method.reference(method.options()) else {"reference": None}  # which then changes scores only
-    return name, load_config(method.config, None, base={**shared, **own, **alone})
+    fixed = {"eval_data": None, "eval_fraction": 0.0, "resume": "auto", "report_to": (), "show_responses": 0}
+    if not method.reference(method.options()):  # the reference then affects only the scores
+        fixed["reference"] = None
+    return name, load_config(method.config, None, base={**shared, **per_round, **fixed})

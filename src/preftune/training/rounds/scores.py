@@ -1,4 +1,4 @@
-"""Scores of a round: the judge's, those less a penalty for divergence, and figures about them as numbers and as text.
+"""Scores of a round: the judge's scores, KL-penalized scores, and their summary metrics and messages.
 
 RAFT may rank responses by r - beta (log pi(y|x) - log pi_ref(y|x)) (arXiv:2304.06767).
 """
@@ -24,11 +24,11 @@ from preftune.models.values import response_values
 from preftune.statistics import clustered_mean_ci
 
 DIVERGENCE = "divergence"
-"""Key in its `meta`: log pi - log pi_ref."""
+"""Key in a response's `meta` for log pi - log pi_ref."""
 
 
 def scores_of(example: Example) -> list[float]:
-    """The judge's own scores of the responses that it could score."""
+    """Return the judge's unpenalized scores of the responses that it could score."""
     return [score for score in map(judged, example.responses) if not math.isnan(score)]
 
 
@@ -40,62 +40,62 @@ def log_ratios(
     max_length: int,
     budget: int,
 ) -> list[np.ndarray]:
-    """[N] log pi(y|x) - log pi_ref(y|x) of each record's responses, one model after the other; 0 for a response that cannot be trained on.
+    """Compute [N] log pi(y|x) - log pi_ref(y|x) of each record's responses; 0 for those that cannot be trained on.
 
-    Both models read the text as training will, not the sampled tokens: the two can differ, and so would the log-probabilities.
+    The models are loaded one after the other. Both read the re-tokenized text, as training will, and not the sampled
+    tokens: the two can differ, and so would the log-probabilities.
     """
+
+    def encode(example: Example, responses: Sequence[Response]) -> TokenizedRecord | str:
+        return tokenizer.encode(replace(example, responses=tuple(responses), comparisons=()), max_length)
+
     records: list[TokenizedRecord] = []
-    places: list[tuple[int, list[int]]] = []
-    for at, example in enumerate(examples):
-        fits = lambda response, e=example: isinstance(
-            tokenizer.encode(replace(e, responses=(response,), comparisons=()), max_length), TokenizedRecord
-        )
-        usable = [n for n, response in enumerate(example.responses) if fits(response)]
+    positions: list[tuple[int, list[int]]] = []
+    for index, example in enumerate(examples):
+        usable = []
+        for n, response in enumerate(example.responses):
+            if isinstance(encode(example, [response]), TokenizedRecord):
+                usable.append(n)
         if usable:
-            record = tokenizer.encode(
-                replace(example, responses=tuple(example.responses[n] for n in usable), comparisons=()), max_length
-            )
+            record = encode(example, [example.responses[n] for n in usable])
             assert isinstance(record, TokenizedRecord)
             records.append(record)
-            places.append((at, usable))
+            positions.append((index, usable))
     ratios = [np.zeros(len(example.responses)) for example in examples]
     policy_logps = response_values(policy(), records, budget)
     reference_logps = response_values(reference(), records, budget)
-    for (at, usable), p, q in zip(places, policy_logps, reference_logps, strict=True):
-        ratios[at][usable] = p - q
+    for (index, usable), policy_logp, reference_logp in zip(positions, policy_logps, reference_logps, strict=True):
+        ratios[index][usable] = policy_logp - reference_logp
     return ratios
 
 
 def penalised(examples: Sequence[Example], ratios: Sequence[np.ndarray], beta: float) -> list[Example]:
-    """The records with penalised scores; a response's `meta` keeps the judge's. A response without a score stays as it is."""
+    """Subtract beta * log ratio from every score. A response's `meta` keeps the judge's score."""
 
-    def one(response: Response, ratio: float) -> Response:
+    def penalise(response: Response, ratio: float) -> Response:
         if response.score is None:
             return response
-        own = judged(response)
-        return replace(response, score=own - beta * ratio, meta={**response.meta, JUDGED: own, DIVERGENCE: ratio})
+        score = judged(response)
+        return replace(response, score=score - beta * ratio, meta={**response.meta, JUDGED: score, DIVERGENCE: ratio})
 
-    return [
-        replace(
-            example,
-            responses=tuple(
-                one(response, float(ratio)) for response, ratio in zip(example.responses, row, strict=True)
-            ),
-        )
-        for example, row in zip(examples, ratios, strict=True)
-    ]
+    records = []
+    for example, row in zip(examples, ratios, strict=True):
+        responses = [penalise(response, float(ratio)) for response, ratio in zip(example.responses, row, strict=True)]
+        records.append(replace(example, responses=tuple(responses)))
+    return records
 
 
 def divergence(examples: Sequence[Example]) -> dict[str, float]:
-    """The mean divergence of the responses, if it was computed."""
-    known = [r.meta[DIVERGENCE] for e in examples for r in e.responses if DIVERGENCE in r.meta]
-    return {"divergence": float(np.mean(known))} if known else {}
+    """Return the mean log ratio of the responses as a metric, if it was computed."""
+    responses = [response for example in examples for response in example.responses]
+    ratios = [response.meta[DIVERGENCE] for response in responses if DIVERGENCE in response.meta]
+    return {"divergence": float(np.mean(ratios))} if ratios else {}
 
 
 def change(before: Sequence[float | None], after: Sequence[float | None]) -> dict[str, Any]:
-    """Mean change of the held-out prompts' scores, with its 95% interval over prompts.
+    """Compute the mean change in the held-out prompts' scores, with its 95% interval over prompts.
 
-    Prompts without a score on either side are left out; empty if none is left.
+    Prompts without a score on either side are omitted. The result is empty if none remains.
     """
     changes = [b - a for a, b in zip(before, after, strict=True) if a is not None and b is not None]
     if not changes:
@@ -105,23 +105,27 @@ def change(before: Sequence[float | None], after: Sequence[float | None]) -> dic
 
 
 def merged(examples: Sequence[Example]) -> list[Example]:
-    """One record for each id, with the responses of all its records, in order."""
+    """Merge records with the same id into one that has all their responses, in order."""
     by_id: dict[str, Example] = {}
     for example in examples:
         earlier = by_id.get(example.id)
-        by_id[example.id] = (
-            example if earlier is None else replace(earlier, responses=(*earlier.responses, *example.responses))
-        )
+        if earlier is None:
+            by_id[example.id] = example
+        else:
+            by_id[example.id] = replace(earlier, responses=(*earlier.responses, *example.responses))
     return list(by_id.values())
 
 
 def evaluated(scored: Sequence[Example]) -> dict[str, Any]:
-    """Figures of the responses to held-out prompts; `scores` has each prompt's mean score, None if no response could be scored."""
-    scores = [float(np.mean(known)) if (known := scores_of(e)) else None for e in scored]
-    responses = [r for e in scored for r in e.responses]
+    """Compute metrics of scored held-out responses. `scores` holds each prompt's mean score, or None if it has none."""
+    scores = [float(np.mean(known)) if known else None for known in map(scores_of, scored)]
+    responses = [response for example in scored for response in example.responses]
     mean = clustered_mean_ci([score for score in scores if score is not None])
+    interval = {}
+    if mean.n:
+        interval = {"score": mean.value, "score_low": mean.low, "score_high": mean.high}
     return {
-        **({"score": mean.value, "score_low": mean.low, "score_high": mean.high} if mean.n else {}),
+        **interval,
         "unscorable": without_score(scored) / len(responses),
         "response_tokens": float(np.mean([r.meta["tokens"] for r in responses])),
         "finished": float(np.mean([r.finished for r in responses])),
@@ -130,10 +134,14 @@ def evaluated(scored: Sequence[Example]) -> dict[str, Any]:
 
 
 def sentence(facts: dict[str, Any]) -> str:
-    """A round's selection as text."""
-    kept, total = facts["selected"], facts["responses"]
-    without = t(", {n} prompts have no response left", facts["prompts_without"]) if facts["prompts_without"] else ""
-    without += t(", {share:.0%} could not be scored", facts["unscorable"]) if facts["unscorable"] else ""
+    """Describe a round's selection from its metrics."""
+    kept = facts["selected"]
+    total = facts["responses"]
+    without = ""
+    if facts["prompts_without"]:
+        without += t(", {n} prompts have no response left", facts["prompts_without"])
+    if facts["unscorable"]:
+        without += t(", {share:.0%} could not be scored", facts["unscorable"])
     scores = t("mean score {before:.3f} before, {after:.3f} after", facts["score_sampled"], facts["score_selected"])
     curve = in_words(facts["best_of_n"])
     return t(
@@ -148,7 +156,7 @@ def sentence(facts: dict[str, Any]) -> str:
 
 
 def score_words(facts: dict[str, Any]) -> str:
-    """An evaluation as text."""
+    """Describe an evaluation from its metrics."""
     scored = t("no response could be scored")
     if "score" in facts:
         scored = t(
