@@ -1,4 +1,7 @@
-"""A run goes on with the settings that it began with, also if a later release has other defaults, new settings or new names. No torch."""
+"""Resuming a run: it keeps its original settings, even if a later release changes defaults or renames settings.
+
+This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,8 @@ MAY_CHANGE = frozenset(
         "shard",
         "tokens_per_microbatch",
         "cluster",
-    }
-    | {"sequence_parallel", "sync_each_microbatch"}
-    | {
+        "sequence_parallel",
+        "sync_each_microbatch",
         "keep_models",
         "keep_responses",
         "report_to",
@@ -46,31 +48,34 @@ MAY_CHANGE = frozenset(
         "ability_test",
         "safety_test",
         "callbacks",
-    }
-    | {"gradient_checkpointing", "offload", "pairs_per_microbatch"}
-    | {
+        "gradient_checkpointing",
+        "offload",
+        "pairs_per_microbatch",
         "rollout.cache_gb",
-        *(
-            f"rollout.vllm.{name}"
-            for name in ("python", "urls", "remote", "weights", "parallel", "timeout", "patience")
-        ),
+        "rollout.vllm.python",
+        "rollout.vllm.urls",
+        "rollout.vllm.remote",
+        "rollout.vllm.weights",
+        "rollout.vllm.parallel",
+        "rollout.vllm.timeout",
+        "rollout.vllm.patience",
     }
 )
-"""Config keys that may have another value when a run continues: they change no result beyond rounding."""
+"""Config keys that may change on resume, because they affect results only through rounding."""
 
 COLUMNS = frozenset({"data.columns", "data.format", "eval_data.columns", "eval_data.format"})
-"""Config keys that may have another value where the records stay the same."""
+"""Config keys that may change on resume as long as the records stay the same."""
 
 Config = TypeVar("Config", bound=RunConfig)
 
 
 def given(config: BaseModel) -> tuple[str, ...]:
-    """The dotted names of the settings that the user gave; all others have defaults."""
+    """Return the dotted names of the settings that the user set explicitly."""
     return tuple(name for name, _ in flat(config.model_dump(mode="json", exclude_unset=True)))
 
 
 def read_config(kind: type[Config], run: RunManifest) -> Config | None:
-    """The config that a run has recorded; None if this release refuses it."""
+    """Return the config that a run recorded, or None if this release rejects it."""
     recorded = dict(run.config)
     if recorded.get("model") == SMALL and run.model_commit is None:
         recorded["model"] = EARLIER_SMALL
@@ -81,51 +86,55 @@ def read_config(kind: type[Config], run: RunManifest) -> Config | None:
 
 
 def as_today(kind: type[RunConfig], run: RunManifest) -> RunManifest:
-    """The manifest as this release would have written it: with its names of settings, and with those that are new."""
+    """Return the manifest as this release would have written it, with renamed and newly added settings."""
     config = read_config(kind, run)
-    return run if config is None else run.model_copy(update={"config": config.model_dump(mode="json")})
+    if config is None:
+        return run
+    return run.model_copy(update={"config": config.model_dump(mode="json")})
 
 
 def as_begun(config: Config, console: Console) -> Config:
-    """The config with the settings of the run in its output folder, where the user gives none and gave none then.
+    """Return the config with the resumed run's values for all settings that the user sets neither now nor originally.
 
-    Releases until 81b9547 did not record what the user gave. Their runs keep every setting that the user leaves out.
+    Releases until 81b9547 did not record which settings were explicit. Their runs keep every setting that is unset now.
     """
     run = None if config.restart else read_manifest(Path(config.output))
-    then = read_config(type(config), run) if run else None
-    if run is None or then is None:
+    if run is None:
         return config
-    if config.model == SMALL and then.model == EARLIER_SMALL:
-        config = config.model_copy(update={"model": then.model})
+    original = read_config(type(config), run)
+    if original is None:
+        return config
+    if config.model == SMALL and original.model == EARLIER_SMALL:
+        config = config.model_copy(update={"model": original.model})
     elif run.model_commit:
         go_on_with(hub_name(config.model), run.model_commit)
-    kept = {key: value for key, value in _left_out(config, then) if not is_in(key, MAY_CHANGE) and not _gave(run, key)}
-    kept = {
-        key: value for key, value in kept.items() if "***" not in json.dumps(value)
-    }  # a secret that was not recorded
-    if not kept:
+    overrides = []
+    for key, value in _left_out(config, original):
+        if is_in(key, MAY_CHANGE) or _gave(run, key):
+            continue
+        encoded = json.dumps(value)
+        if "***" not in encoded:  # a redacted secret cannot be restored
+            overrides.append(f"{key}={encoded}")
+    if not overrides:
         return config
-    words = [f"{key}={json.dumps(value)}" for key, value in kept.items()]
     try:
-        begun = configfile.load(type(config), None, words, base=config.model_dump(mode="json"))
-    except UserError:  # they do not fit to what the user gives now, so this run is refused with all differences
+        restored = configfile.load(type(config), None, overrides, base=config.model_dump(mode="json"))
+    except UserError:  # they conflict with the current settings; the run is rejected later, with all differences
         return config
     if os.environ.get("RANK", "0") == "0":
-        console.print(
-            t("This run goes on with the settings that it began with: {settings}", ", ".join(words)),
-            soft_wrap=True,
-            markup=False,
-        )
-    return begun
+        line = t("This run goes on with the settings that it began with: {settings}", ", ".join(overrides))
+        console.print(line, soft_wrap=True, markup=False)
+    return restored
 
 
 def changed_to_go_on(now: RunConfig, then: Mapping[str, Any]) -> set[str]:
-    """The settings that may differ from the run's recorded config, because with them it takes more steps; empty if it takes none.
+    """Return the settings that may differ from the recorded config because they extend the run; empty if none does.
 
-    These are `epochs` and `max_steps`, and `alarms` of a run that an alarm ended. Raises UserError where that alarm would end it again.
+    These are `epochs` and `max_steps`, and `alarms` if an alarm stopped the run. Raises UserError if that alarm would
+    stop it again.
     """
-    most = lambda steps: math.inf if steps is None else steps
-    before, after = (then.get("epochs", 1), most(then.get("max_steps"))), (now.epochs, most(now.max_steps))
+    before = (then.get("epochs", 1), _step_limit(then.get("max_steps")))
+    after = (now.epochs, _step_limit(now.max_steps))
     longer = before != after and after[0] >= before[0] and after[1] >= before[1]
     changed = {"epochs", "max_steps"} if longer else set[str]()
     if not _alarm_ends(then) or not (Path(now.output) / ALARM_FILE).exists():
@@ -138,22 +147,27 @@ def changed_to_go_on(now: RunConfig, then: Mapping[str, Any]) -> set[str]:
     return changed
 
 
+def _step_limit(max_steps: int | None) -> float:
+    return math.inf if max_steps is None else max_steps
+
+
 def _alarm_ends(config: Mapping[str, Any]) -> bool:
-    """Whether an alarm ends a run with this config."""
+    """Return whether an alarm stops a run with this config."""
     return (config.get("alarms") or {}).get("action", "warn") != "warn"
 
 
 def _gave(run: RunManifest, key: str) -> bool:
-    """Whether the user is known to have given this setting, or a part of it, when the run began."""
+    """Return whether the user is known to have set this setting, or a part of it, when the run started."""
     return any(is_in(name, [key]) or is_in(key, [name]) for name in run.given or ())
 
 
-def _left_out(now: BaseModel, then: BaseModel, section: str = "") -> Iterator[tuple[str, Any]]:
-    """Settings that the user leaves out now and that were different then, as JSON data."""
-    recorded: Mapping[str, Any] = then.model_dump(mode="json")
-    for name in type(now).model_fields:
-        ours, theirs = getattr(now, name), getattr(then, name)
-        if isinstance(ours, BaseModel) and isinstance(theirs, BaseModel):
-            yield from _left_out(ours, theirs, f"{section}{name}.")
-        elif ours != theirs and name not in now.model_fields_set:
+def _left_out(current: BaseModel, original: BaseModel, section: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the settings that are unset now and originally had another value, with that value as JSON data."""
+    recorded: Mapping[str, Any] = original.model_dump(mode="json")
+    for name in type(current).model_fields:
+        value = getattr(current, name)
+        original_value = getattr(original, name)
+        if isinstance(value, BaseModel) and isinstance(original_value, BaseModel):
+            yield from _left_out(value, original_value, f"{section}{name}.")
+        elif value != original_value and name not in current.model_fields_set:
             yield f"{section}{name}", recorded[name]

@@ -1,4 +1,4 @@
-"""A run directory and its one owner: `run.json`, `metrics.jsonl`, `checkpoints/`, `final/`. No torch."""
+"""A run's output directory (`run.json`, `metrics.jsonl`, `checkpoints/`, `final/`) and its lock. Imports no torch."""
 
 import fcntl
 import os
@@ -24,20 +24,20 @@ LOCK_FILE = ".lock"
 CHECKPOINTS = "checkpoints"
 FINAL = "final"
 RESPONSES_FILE = "responses.json"
-"""Responses of the model to some prompts, before and after training."""
+"""Example responses of the model before, during and after training."""
 HELD_OUT_FILE = "held_out.json"
-"""What each held-out prompt adds to the loss of the newest evaluation, so that runs can be compared prompt by prompt."""
+"""Each held-out prompt's contribution to the latest evaluation loss, for paired comparisons between runs."""
 ALARM_FILE = "alarm.json"
-"""Why an online run was stopped, or warned."""
+"""The reward hacking alarm that stopped an online run or caused a warning."""
 CHANGE_FILE = "change.json"
-"""What each round changed on held-out prompts."""
+"""The change in held-out score over the rounds of an iterated run."""
 
 
 class RunDirectory:
-    """`with RunDirectory(path) as run:` creates the directory and holds it for this process alone, until the process ends, however it ends.
+    """Context manager that creates a run's directory and locks it. The lock is also released if the process is killed.
 
-    Raises UserError on entry if the directory cannot be written or another process holds it. At the end of the block `run.json` says how
-    the run ended: `finished`, or after an exception `interrupted` (a signal), `stopped` (NonFiniteError) or `failed`.
+    Raises UserError on entry if the directory is not writable or another process holds it. On exit, `run.json` records
+    the status: `finished`, or after an exception `interrupted` (a signal), `stopped` (NonFiniteError) or `failed`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -53,9 +53,8 @@ class RunDirectory:
             self.path.mkdir(parents=True, exist_ok=True)
             self._lock = _lock(self.path / LOCK_FILE)
             try:
-                replace_file(
-                    self.path / ".writable", b""
-                )  # an old lock file may be writable where the directory no longer is
+                # An existing lock file can be writable even if the directory no longer is.
+                replace_file(self.path / ".writable", b"")
                 (self.path / ".writable").unlink()
             except BaseException:
                 self._lock.close()
@@ -67,7 +66,7 @@ class RunDirectory:
     ) -> None:
         try:
             if self._written and self._written.status == "running":
-                with suppress(UserError) if error else nullcontext():  # the first error is the one to show
+                with suppress(UserError) if error else nullcontext():  # do not mask the original error
                     self.write_manifest(self._written.ended(_status(error)))
         finally:
             self.metrics.close()
@@ -75,18 +74,18 @@ class RunDirectory:
                 self._lock.close()
 
     def manifest(self) -> RunManifest | None:
-        """`run.json`, or None when there is none."""
+        """Read `run.json`, or return None if it does not exist."""
         return read_manifest(self.path)
 
     def write_manifest(self, manifest: RunManifest) -> None:
         """Replace `run.json` atomically."""
         path = self.path / RUN_FILE
-        self._written = manifest  # before it is, so that a signal in the midst of writing still finds a run to mark
+        self._written = manifest  # set first, so that a signal during the write still updates the run's status
         with explained("writing the run's manifest", path):
             replace_file(path, manifest.model_dump_json(indent=2).encode() + b"\n")
 
     def set_aside(self, inputs: Collection[str]) -> Path | None:
-        """Move the run that is here to a new folder beside this one, and return that; None if there is no run. Files in `inputs` stay."""
+        """Move the existing run, except `inputs`, to a new sibling folder. Return it, or None if there is no run."""
         staying = {(self.path / LOCK_FILE).resolve(), *(Path(name).resolve() for name in inputs)}
         moving = [path for path in self.path.iterdir() if path.resolve() not in staying]
         if not {path.name for path in moving} & {RUN_FILE, METRICS_FILE, CHECKPOINTS, FINAL}:
@@ -106,11 +105,13 @@ class RunDirectory:
         may_change: Collection[str] = (),
         as_today: Callable[[RunManifest], RunManifest] = lambda run: run,
     ) -> Decision:
-        """Whether the run `current` starts here, continues the run that is here, or is finished already.
+        """Decide whether the run `current` starts fresh, resumes the run in this directory, or is already finished.
 
-        `may_change` are dotted config keys (or whole sections) that may have another value when a run continues. `as_today` gives the
-        manifest of an earlier release today's settings. Raises UserError if the directory holds a run and `mode` is "never", if it holds
-        none and `mode` is "require", or if the config, the data or the model changed, and names each change. Nothing is deleted.
+        `may_change` lists the dotted config keys (or whole sections) that may differ on resume. `as_today` migrates the
+        manifest of an earlier release. Nothing is deleted.
+
+        Raises UserError if the directory holds a run and `mode` is "never", if it holds none and `mode` is "require",
+        or if the config, the data or the model changed. The error names each change.
         """
         here = [name for name in (RUN_FILE, METRICS_FILE, CHECKPOINTS, FINAL) if (self.path / name).exists()]
         if not here:
@@ -143,7 +144,11 @@ class RunDirectory:
 def _status(error: BaseException | None) -> Status:
     if isinstance(error, Stopped | KeyboardInterrupt):
         return "interrupted"
-    return "finished" if error is None else "stopped" if isinstance(error, NonFiniteError) else "failed"
+    if error is None:
+        return "finished"
+    if isinstance(error, NonFiniteError):
+        return "stopped"
+    return "failed"
 
 
 _held: weakref.WeakSet[BinaryIO] = weakref.WeakSet()
@@ -168,12 +173,12 @@ def _lock(path: Path) -> BinaryIO:
 
 
 def is_held(path: Path) -> bool:
-    """Whether a process works in this run directory."""
+    """Return whether a process holds the lock of this run directory."""
     return is_locked(path / LOCK_FILE)
 
 
 def _close_in_child() -> None:
-    """A forked worker that outlives its parent must not go on holding the parent's lock."""
+    """Close inherited lock files, so that a forked worker that outlives its parent does not keep the lock."""
     for file in list(_held):
         file.close()
 
@@ -182,7 +187,7 @@ os.register_at_fork(after_in_child=_close_in_child)
 
 
 def free_name(path: Path) -> Path:
-    """A new name beside this one, to set aside what is there."""
+    """Return the first unused sibling path of the form `NAME.old-N`."""
     number = 1
     while (candidate := path.with_name(f"{path.name}.old-{number}")).exists():
         number += 1

@@ -1,4 +1,4 @@
-"""What surrounds every long job: output directory, signals, device, threads, and whether it starts, continues or is finished already."""
+"""The context of a training job: output directory, signals, process group, threads, and the decision to resume."""
 
 from __future__ import annotations
 
@@ -31,34 +31,34 @@ from preftune.runs.tracking.trackers import Trackers
 
 
 class Job:
-    """`with Job(config, console) as job:` holds the output directory for this process and turns signals into a clean end.
+    """Context manager that locks the output directory for this process and turns signals into a graceful stop.
 
-    Until `stop.patient` is set to True, a signal ends the work at once by raising Stopped: set it before work that must be saved.
-    Of several processes only the first has a `directory`, and prints.
+    While `stop.patient` is False, a signal raises Stopped immediately: set it to True before work that must be saved.
+    In a distributed run, only rank 0 has a `directory` and prints.
     """
 
     def __init__(self, config: RunConfig, console: Console) -> None:
-        self.config, self.console = config, console
+        self.config = config
+        self.console = console
         self.output = Path(config.output)
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            self.stop = stack.enter_context(GracefulStop(NOTICE if os.environ.get("RANK", "0") == "0" else ""))
+            is_rank_zero = os.environ.get("RANK", "0") == "0"
+            self.stop = stack.enter_context(GracefulStop(NOTICE if is_rank_zero else ""))
             self.stop.patient = False
             if is_run(self.output):
                 steps = saved_steps(self.output / CHECKPOINTS)
-                at = t(", at step {step}", steps[-1]) if steps else ""
-                self.stop.kept = t("Stopped while loading. The run in {output} is as it was{at}", self.output, at)
+                at_step = t(", at step {step}", steps[-1]) if steps else ""
+                self.stop.kept = t("Stopped while loading. The run in {output} is as it was{at}", self.output, at_step)
             self.world = Processes.join(self.config.device, self.config.sequence_parallel)
             stack.push(lambda kind, error, trace: self.world.leave(error))
             if self.config.threads:
                 torch.set_num_threads(self.config.threads)
             if not self.world.first:
                 self.console = Console(quiet=True)
-            say = lambda line: self.console.print(line, style="yellow", soft_wrap=True, markup=False, highlight=False)
-            self.trackers = stack.enter_context(
-                Trackers(self.config.report_to if self.world.first else (), self.output, say)
-            )
+            report_to = self.config.report_to if self.world.first else ()
+            self.trackers = stack.enter_context(Trackers(report_to, self.output, self._warn))
             self.callbacks = Callbacks(self.config.callbacks)
             self.directory = stack.enter_context(RunDirectory(self.output)) if self.world.first else None
             self._stack = stack.pop_all()
@@ -73,6 +73,9 @@ class Job:
                 "To continue this run, leave out restart=true: it begins anew each time.", soft_wrap=True
             )
 
+    def _warn(self, line: str) -> None:
+        self.console.print(line, style="yellow", soft_wrap=True, markup=False, highlight=False)
+
     def begin(
         self,
         method: str,
@@ -85,28 +88,22 @@ class Job:
         can_grow: bool = False,
         split: SplitRule | None = None,
     ) -> bool:
-        """Write `run.json` and return True, or return False if this run is finished already.
+        """Write `run.json` and return True, or return False if this run is already finished.
 
-        `hashes` maps every other input (data files, further models, judges) to its SHA-256, `judgements` are those of people in
-        the data, by feedback project. `read_as` says how files were read; a run that `counts_tokens` finds out
-        itself if its records changed. With `can_grow` a run may take more steps than it did, also one that is finished.
-        `split` is the rule by which it holds records out.
+        `hashes` maps every input except the model to train (data files, other models, judges) to its SHA-256.
+        `judgements` identifies the human annotations in the data, by feedback project. `read_as` records how files were
+        read; a run that `counts_tokens` detects changed records itself. With `can_grow`, a run may be extended by more
+        steps, even a finished one. `split` is the rule of its held-out split.
+
         Raises UserError if the directory holds a run with other settings or inputs.
         """
         finished = False
         if self.directory is not None:
-            if self.config.restart and (
-                aside := self.directory.set_aside([name for names in hashes for name in names.split(", ")])
-            ):
-                self.stop.kept = NOTHING
-                self.console.print(t("The old run is now in {folder}. This one begins anew.", aside), soft_wrap=True)
+            if self.config.restart:
+                self._set_old_run_aside(self.directory, hashes)
             config = self.config.model_dump(mode="json")
             session = RunSession.begin([sys.executable, *sys.argv], torch.get_num_threads())
-            parents = [
-                str(path)
-                for name in (self.config.model, self.config.reference)
-                if name and is_run(path := Path(name).parent)
-            ]
+            parents = self._find_parent_runs()
             current = RunManifest.begin(
                 method,
                 config,
@@ -120,18 +117,20 @@ class Job:
                 parents=parents,
                 split=split,
             )
-            read = partial(as_today, type(self.config))
+            migrate = partial(as_today, type(self.config))
             previous = self.directory.manifest()
-            more = changed_to_go_on(self.config, read(previous).config) if can_grow and previous else set[str]()
-            may_read = (
-                COLUMNS if previous and (previous.read_as or counts_tokens) else frozenset[str]()
-            )  # the records are compared
+            extending: set[str] = set()
+            if can_grow and previous:
+                extending = changed_to_go_on(self.config, migrate(previous).config)
+            may_change = MAY_CHANGE | extending
+            if previous and (previous.read_as or counts_tokens):  # the records themselves are compared
+                may_change |= COLUMNS
             decision = self.directory.decide_resume(
-                current, self.config.resume, may_change=MAY_CHANGE | more | may_read, as_today=read
+                current, self.config.resume, may_change=may_change, as_today=migrate
             )
-            finished = decision == "finished" and self.directory.final.is_dir() and not more
-            if more:
-                self._go_further(more)
+            finished = decision == "finished" and self.directory.final.is_dir() and not extending
+            if extending:
+                self._announce_extension(extending)
             if not finished:
                 self.directory.write_manifest(previous.resumed(current) if previous else current)
         if self.world.share(finished):
@@ -141,28 +140,47 @@ class Job:
             return False
         return True
 
-    def _go_further(self, changed: Collection[str]) -> None:
-        """Say how a run goes on that takes more steps than it did, by these settings. Raises UserError if it cannot."""
+    def _set_old_run_aside(self, directory: RunDirectory, hashes: Mapping[str, str]) -> None:
+        """Move an existing run out of the output directory, keeping the input files that `hashes` names."""
+        inputs = [name for names in hashes for name in names.split(", ")]
+        if aside := directory.set_aside(inputs):
+            self.stop.kept = NOTHING
+            self.console.print(t("The old run is now in {folder}. This one begins anew.", aside), soft_wrap=True)
+
+    def _find_parent_runs(self) -> list[str]:
+        """Return the directories of the runs that produced the starting model and the reference model."""
+        folders = [Path(name).parent for name in (self.config.model, self.config.reference) if name]
+        return [str(folder) for folder in folders if is_run(folder)]
+
+    def _announce_extension(self, changed: Collection[str]) -> None:
+        """Print how the `changed` settings extend the run. Raises UserError if it cannot be extended."""
         if not saved_steps(self.output / CHECKPOINTS):
             if not (self.output / FINAL).is_dir():
-                return  # it was stopped before its first checkpoint, and begins
+                return  # it stopped before its first checkpoint, so it starts from step 0
             fix = t("Start a new run from its model: model={model}", self.output / FINAL)
             raise UserError(
                 "this run has no checkpoint, so it cannot be trained for longer", where=str(self.output), fix=fix
             )
         line = "This run is trained for longer and goes on from its last checkpoint."
-        line += " An alarm ended it there; no alarm ends it now." if "alarms" in changed else ""
+        if "alarms" in changed:
+            line += " An alarm ended it there; no alarm ends it now."
         if "epochs" in changed and (self.config.schedule != "constant" or self.config.warmup):
-            line += " From here its learning rate follows the schedule of the longer run; the steps before had that of the shorter one."
+            line += (
+                " From here its learning rate follows the schedule of the longer run; "
+                "the steps before had that of the shorter one."
+            )
         self.console.print(line, soft_wrap=True)
 
     def should_stop(self, during: str) -> bool:
-        """Whether to give up what is `during` between two micro-batches, after a signal. Several processes stop after a step only."""
+        """Return whether a signal asks to abort the phase `during`. Distributed runs stop only between steps."""
         failpoint(f"{during}.microbatch")
         return self.world.size == 1 and self.stop.requested is not None
 
     def tell(self, name: str, moment: Moment) -> dict[str, float]:
-        """Call a method of the callbacks in every process. Returns the metrics added in the first; any process may end the run."""
+        """Call the callback hook `name` in every process and return the metrics added on rank 0.
+
+        Any process may stop the run.
+        """
         if not self.callbacks.wants(name):
             return {}
         added = self.world.gather((self.callbacks.tell(name, moment), self.callbacks.stopped))
@@ -170,12 +188,12 @@ class Job:
         return added[0][0]
 
     def log(self, step: int, kind: Kind, row: Mapping[str, Any]) -> None:
-        """Add a row to `metrics.jsonl`, from where the trackers get it."""
+        """Append a row to `metrics.jsonl` and forward it to the experiment trackers."""
         if self.directory is not None:
             self.directory.metrics.append(step, kind, row)
             self.trackers.update()
 
 
 def is_run(path: Path) -> bool:
-    """Whether the folder is a run's output directory."""
+    """Return whether the folder is a run's output directory."""
     return (path / RUN_FILE).is_file()

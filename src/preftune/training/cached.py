@@ -1,4 +1,4 @@
-"""What frozen models compute of the records: once, before the first step, and kept in the run's folder."""
+"""Precomputed outputs of frozen models (reference log-probabilities, features), cached in the run's folder."""
 
 from __future__ import annotations
 
@@ -25,37 +25,54 @@ from preftune.runs.progress import meter
 from preftune.training.setup import Setup
 
 UNLIMITED = 2**62
-"""Tokens of a micro-batch that no model reads."""
+"""Micro-batch token budget when no language model runs in the step."""
 
 
 def cache_reference(setup: Setup, folder: Path, console: Console) -> None:
-    """The reference's log-probabilities of all records; the reference model is freed.
+    """Precompute the reference log-probabilities of all records, and free the reference model.
 
-    Records are packed otherwise than in training, so the values equal those of a live reference up to rounding.
+    Records are packed differently than in training, so the values equal those of a live reference up to rounding.
     """
-    learner, config, reference = setup.learner, setup.config, setup.learner.reference
+    learner = setup.learner
+    config = setup.config
+    reference = learner.reference
     assert reference is not None
     model = load.fingerprint(load.locate(config.reference)) if config.reference else setup.model_hash
-    logprobs = lambda batch: batch.per_response(reference(batch.to(setup.world.device)).cpu())[batch.present]
-    each_response = lambda record: [1] * len(record.responses)
-    put = lambda record, rows: replace(record, reference_logprobs=np.concatenate(rows))
-    _cache(setup, folder, console, ("reference", "reference log-probs"), model, logprobs, each_response, put)
+
+    def logprobs(batch: Batch) -> Tensor:
+        token_logprobs = reference(batch.to(setup.world.device)).cpu()
+        return batch.per_response(token_logprobs)[batch.present]
+
+    def sizes(record: TokenizedRecord) -> list[int]:
+        return [1] * len(record.responses)
+
+    def attach(record: TokenizedRecord, rows: Sequence[np.ndarray]) -> TokenizedRecord:
+        return replace(record, reference_logprobs=np.concatenate(rows))
+
+    _cache(setup, folder, console, ("reference", "reference log-probs"), model, logprobs, sizes, attach)
     learner.reference = None
 
 
 def cache_features(setup: Setup, folder: Path, console: Console) -> None:
-    """What the score head of a frozen language model reads of all records, so that a step is as fast as that of a linear model."""
-    learner, every_token = setup.learner, setup.loss.token_scores
+    """Precompute the hidden states that a frozen model's score head reads, so that a step is a linear model's."""
+    learner = setup.learner
+    every_token = setup.loss.token_scores
     model = learner.model
     assert isinstance(model, RewardModel)
 
     def features(batch: Batch) -> Tensor:
-        near = batch.to(setup.world.device)
-        return model.states(near).index_select(0, near.place if every_token else near.last).cpu()
+        batch = batch.to(setup.world.device)
+        return model.states(batch).index_select(0, batch.place if every_token else batch.last).cpu()
 
-    sizes = lambda record: [record.loss_tokens(n) if every_token else 1 for n in range(len(record.responses))]
-    put = lambda record, rows: replace(record, features=tuple(rows))
-    _cache(setup, folder, console, ("features", "features"), setup.model_hash, features, sizes, put)
+    def sizes(record: TokenizedRecord) -> list[int]:
+        if every_token:
+            return [record.loss_tokens(n) for n in range(len(record.responses))]
+        return [1] * len(record.responses)
+
+    def attach(record: TokenizedRecord, rows: Sequence[np.ndarray]) -> TokenizedRecord:
+        return replace(record, features=tuple(rows))
+
+    _cache(setup, folder, console, ("features", "features"), setup.model_hash, features, sizes, attach)
     learner.tokens_per_microbatch = UNLIMITED
 
 
@@ -67,34 +84,38 @@ def _cache(
     model: str,
     compute: Callable[[Batch], Tensor],
     sizes: Callable[[TokenizedRecord], Sequence[int]],
-    put: Callable[[TokenizedRecord, Sequence[np.ndarray]], TokenizedRecord],
+    attach: Callable[[TokenizedRecord, Sequence[np.ndarray]], TokenizedRecord],
 ) -> None:
-    """Give every record what `compute` finds: rows for all its responses, of which each has as many as `sizes` says.
+    """Attach the cached output of `compute` to every record. `sizes` gives the number of rows of each response.
 
-    `names` are those of the file and of the work.
+    `names` holds the prefix of the file name and the label of the progress bar.
     """
     setup.learner.model.eval()
-    world, (file_name, work) = setup.world, names
+    world = setup.world
+    file_name, label = names
 
-    def known(data: Dataset) -> Dataset:
+    def with_cached_rows(data: Dataset) -> Dataset:
         records = data.tokenized
         file = folder / f"{file_name}-{cache_key(records, model, setup.compute)}.safetensors"
-        each = [sizes(record) for record in records]
+        response_sizes = [sizes(record) for record in records]
+        record_sizes = list(map(sum, response_sizes))
         if world.share(not file.exists()):
-            with meter(console, work, len(records)) as shown:
-                for done in _write(
-                    records, list(map(sum, each)), compute, file, setup.config.tokens_per_microbatch, world
-                ):
-                    shown.at(done * world.batches[0])
-        (rows,) = world.share([one.numpy() for one in load_file(file).values()] if world.first else None)
-        if len(rows) != sum(map(sum, each)):
-            raise ValueError(f"{file} has {len(rows)} rows for {sum(map(sum, each))} places")
-        parts = iter(np.split(rows, np.cumsum([size for own in each for size in own])[:-1]))
-        return replace(
-            data, tokenized=[put(record, [next(parts) for _ in own]) for record, own in zip(records, each, strict=True)]
-        )
+            with meter(console, label, len(records)) as progress_bar:
+                for done in _write(records, record_sizes, compute, file, setup.config.tokens_per_microbatch, world):
+                    progress_bar.at(done * world.batches[0])
+        (rows,) = world.share([tensor.numpy() for tensor in load_file(file).values()] if world.first else None)
+        if len(rows) != sum(record_sizes):
+            raise ValueError(f"{file} has {len(rows)} rows for {sum(record_sizes)} places")
+        ends = np.cumsum([size for per_response in response_sizes for size in per_response])
+        parts = iter(np.split(rows, ends[:-1]))
+        tokenized = []
+        for record, per_response in zip(records, response_sizes, strict=True):
+            tokenized.append(attach(record, [next(parts) for _ in per_response]))
+        return replace(data, tokenized=tokenized)
 
-    setup.train, setup.held_out = known(setup.train), setup.held_out and known(setup.held_out)
+    setup.train = with_cached_rows(setup.train)
+    if setup.held_out:
+        setup.held_out = with_cached_rows(setup.held_out)
 
 
 @torch.no_grad()
@@ -106,7 +127,7 @@ def _write(
     budget: int,
     world: Processes,
 ) -> Iterator[int]:
-    """Write what is computed of all records to `file`; yields how many records this process has done."""
+    """Compute the rows of all records and write them to `file`, yielding how many records this process has done."""
     values: dict[int, Any] = {}
     for part, _ in process_microbatches(records, budget, *world.batches):
         rows = compute(replace(collate([records[i] for i in part]), sequence=world.sequence))
@@ -121,10 +142,11 @@ def _write(
 
 
 def cache_key(records: Sequence[TokenizedRecord], model: str, precision: torch.dtype) -> str:
-    """A hash of the tokens, the model and the precision, which names the cache file."""
+    """Hash the tokens, the model and the precision into the name of a cache file."""
     digest = hashlib.sha256(f"{model} {precision}".encode())
     for record in records:
         for ids in (record.prompt, *record.responses):
             digest.update(len(ids).to_bytes(8, "little") + ids.tobytes())
-        digest.update("".join(record.images.files).encode() if record.images else b"")
+        if record.images:
+            digest.update("".join(record.images.files).encode())
     return digest.hexdigest()[:24]

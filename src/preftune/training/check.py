@@ -1,4 +1,4 @@
-"""Prove before step 1, on the user's own model and records, what must hold; each line passes or fails with its cause."""
+"""Preflight checks on the user's model and records before step 1: BOS and EOS tokens, packing, first loss, memory."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from preftune.training.optimizer import optimizer_for
 from preftune.training.setup import Setup
 
 FEW = 64
-"""Records looked at by the checks of a run; `preftune check` looks at all."""
+"""Number of records that the quick checks before a run inspect. `preftune check` inspects all."""
 
 
 @dataclass(frozen=True)
 class Line:
-    """One thing that was checked."""
+    """The result of one check."""
 
     name: str
     passed: bool
@@ -40,20 +40,23 @@ class Line:
 
 
 def checks(setup: Setup, *, everything: bool) -> Iterator[Line]:
-    """Check lines in the order a run depends on them; the costly ones only when `everything` is asked for."""
+    """Yield check results in dependency order. The expensive checks run only with `everything`."""
     setup.learner.model.eval()  # an adapter's dropout would make every comparison fail
     tokenized = setup.train.tokenized
-    first = {_record(record) for record in tokenized[:FEW]}  # whole records, of which some have several records
-    some = tokenized if everything else [record for record in tokenized if _record(record) in first]
+    records = tokenized
+    if not everything:  # take whole examples, since one example can give several tokenized records
+        first_keys = {_record(record) for record in tokenized[:FEW]}
+        records = [record for record in tokenized if _record(record) in first_keys]
     yield Line("records", bool(tokenized), setup.train.sentence())
-    yield _one_bos(setup, some)
-    turns = (
-        [replace(record, loss_mask=None) for record in some] if setup.loss.token_scores else some
-    )  # only steps' ends are in their loss
+    yield _one_bos(setup, records)
+    turns = records
+    if setup.loss.token_scores:  # the loss mask covers only the ends of steps
+        turns = [replace(record, loss_mask=None) for record in records]
     yield _turn_ends(setup, turns)
     yield _round_trip(setup, turns)
-    yield _loss_carried(some)
-    shortest = sorted(tokenized, key=lambda t: t.tokens)[: 8 if everything else 2]
+    yield _loss_carried(records)
+    count = 8 if everything else 2
+    shortest = sorted(tokenized, key=lambda record: record.tokens)[:count]
     yield _layouts(setup, shortest)
     yield _first_loss(setup, shortest)
     if everything:
@@ -61,14 +64,22 @@ def checks(setup: Setup, *, everything: bool) -> Iterator[Line]:
 
 
 def require_metric(config: RunConfig, metrics: Collection[str]) -> None:
-    """Raise UserError if the metric that chooses the best checkpoint is none of those that an evaluation gives."""
-    stopping = config.early_stopping
-    key, name = ("early_stopping.metric", stopping.metric) if stopping else ("best_metric", config.best_metric)
+    """Raise UserError if evaluation does not produce the metric that selects the best checkpoint."""
+    if config.early_stopping:
+        key = "early_stopping.metric"
+        name: str | None = config.early_stopping.metric
+    else:
+        key = "best_metric"
+        name = config.best_metric
     if name is None or name in metrics:
         return
     foreign = translate("metric_for_best_model", ["best_metric"])
-    near = (foreign.ours(name).get("best_metric") if foreign else None) or closest(name, metrics)
-    fix = t("Did you mean {near}?", near) if near in metrics else t("It gives {metrics}.", ", ".join(metrics))
+    translated = foreign.ours(name).get("best_metric") if foreign else None
+    suggestion = translated or closest(name, metrics)
+    if suggestion in metrics:
+        fix = t("Did you mean {near}?", suggestion)
+    else:
+        fix = t("It gives {metrics}.", ", ".join(metrics))
     raise UserError(t("evaluation gives no metric {name!r}", name), where=key, fix=fix)
 
 
@@ -85,12 +96,12 @@ def _one_bos(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
 
 
 def _turn_ends(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
-    name, end = "EOS on finished responses", setup.tokenizer.turn_end
+    name = "EOS on finished responses"
+    end = setup.tokenizer.turn_end
     for record in tokenized:
         for ids, finished in assistant_turns(record):
-            if (
-                finished and ids[-1] != end and ids[-1] not in setup.tokenizer.special
-            ):  # some templates end tool calls with another token
+            # Some templates end tool calls with another special token.
+            if finished and ids[-1] != end and ids[-1] not in setup.tokenizer.special:
                 return Line(name, False, t("{where}: a finished response does not end with {token}", record.where, end))
     text = setup.tokenizer.decode([end], special=True)
     return Line(
@@ -99,58 +110,76 @@ def _turn_ends(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
 
 
 def _round_trip(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
-    """Each finished turn that carries loss is one of the record's, verbatim and in order, and none that fits the window is missing."""
-    name, examples = "responses survive tokenising", {(e.id, e.where): e for e in setup.train.examples}
-    looked, odd, lost = 0, [], []
+    """Check that finished turns in the loss decode to the example's turns, in order, with none missing."""
+    name = "responses survive tokenising"
+    examples = {(example.id, example.where): example for example in setup.train.examples}
+    checked = 0
+    mismatched = []
+    incomplete = []
     for key, group in groupby(tokenized, key=_record):
+        example = examples[key]
         parts = list(group)
         turns = [turn for record in parts for turn in assistant_turns(record)]
-        if not examples[key].prompt:  # a text: its first token carries no loss, and it may be divided
+        if not example.prompt:  # plain text: its first token carries no loss, and it may be split into chunks
             start = [token for token in parts[0].prompt if token not in setup.tokenizer.special]
             turns = [(np.concatenate([start, *(ids for ids, _ in turns)]).astype(int), turns[-1][1])]
-        history, responses = _written(setup, examples[key])
+        history, responses = _written(setup, example)
         kept = len(turns) - len(history)
-        if kept < bool(responses):
-            lost.append(key[1])
+        if kept < min(1, len(responses)):
+            incomplete.append(example.where)
         for n, (ids, finished) in enumerate(turns):
             if not finished:
                 continue
-            looked += 1
-            # where the method kept some of the responses, which they are is not known here
-            wanted = history[n : n + 1] or (responses[n - len(history) :][:1] if kept == len(responses) else responses)
-            if setup.tokenizer.decode(ids[:-1].tolist(), special=True).strip() not in wanted:
-                odd.append(key[1])
-    if odd:
-        return Line(name, False, t("{n} responses decode to another text, for instance {where}", len(odd), odd[0]))
-    if lost:
-        return Line(
-            name, False, t("{n} records lack a turn that should carry loss, for instance {where}", len(lost), lost[0])
+            checked += 1
+            if n < len(history):
+                expected = [history[n]]
+            elif kept == len(responses):
+                expected = [responses[n - len(history)]]
+            else:  # the method kept only some responses, and it is unknown which
+                expected = responses
+            if setup.tokenizer.decode(ids[:-1].tolist(), special=True).strip() not in expected:
+                mismatched.append(example.where)
+    if mismatched:
+        detail = t("{n} responses decode to another text, for instance {where}", len(mismatched), mismatched[0])
+        return Line(name, False, detail)
+    if incomplete:
+        detail = t(
+            "{n} records lack a turn that should carry loss, for instance {where}", len(incomplete), incomplete[0]
         )
-    return Line(name, True, t("tokens decode to the response's own text in {n} finished responses", looked))
+        return Line(name, False, detail)
+    return Line(name, True, t("tokens decode to the response's own text in {n} finished responses", checked))
 
 
 def _record(record: TokenizedRecord) -> tuple[str, str]:
-    """Which record a record is of."""
+    """Return the key of the example that a tokenized record came from."""
     return record.id, record.where
 
 
 def _written(setup: Setup, example: Example) -> tuple[list[str], list[str]]:
-    """The texts of the history's turns that carry loss, and of the responses; what lies behind max_length is left out."""
-    texts = lambda turn: [setup.tokenizer.text_of(turn, response) for response in turn.responses]
+    """Return the texts of the earlier turns that carry loss, and of the responses. Omit turns past max_length."""
+
+    def texts(turn: Example) -> list[str]:
+        return [setup.tokenizer.text_of(turn, response) for response in turn.responses]
+
+    def fits(turn: Example) -> bool:
+        return len(setup.tokenizer.encode_prompt(turn.prompt, turn.tools)) < setup.config.max_length
+
     if not setup.loss.every_turn(setup.config.method):
         return [], texts(example)
-    fits = lambda turn: len(setup.tokenizer.encode_prompt(turn.prompt, turn.tools)) < setup.config.max_length
     *history, last = split_turns(example)
-    return [text for turn in history if fits(turn) for text in texts(turn)], texts(last) if fits(last) else []
+    history_texts = []
+    for turn in history:
+        if fits(turn):
+            history_texts += texts(turn)
+    return history_texts, texts(last) if fits(last) else []
 
 
 def _loss_carried(tokenized: Sequence[TokenizedRecord]) -> Line:
     for record in tokenized:
         if record.response_tokens == 0:
             return Line("every record carries loss", False, t("{where}: no token carries loss", record.where))
-    return Line(
-        "every record carries loss", True, t("{n:,} response tokens", sum(t.response_tokens for t in tokenized))
-    )
+    tokens = sum(record.response_tokens for record in tokenized)
+    return Line("every record carries loss", True, t("{n:,} response tokens", tokens))
 
 
 def _layouts(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
@@ -163,7 +192,8 @@ def _layouts(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
 
 
 def _first_loss(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
-    learner, expected = setup.learner, setup.loss.first_loss(tokenized, setup.config.method)
+    learner = setup.learner
+    expected = setup.loss.first_loss(tokenized, setup.config.method)
     loss = learner.evaluate(list(tokenized))["loss"]
     if not math.isfinite(loss):
         return Line(
@@ -172,15 +202,16 @@ def _first_loss(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
     if expected is None or setup.config.reference is not None:
         return Line("first loss", True, t("{loss:.4f}, finite", loss))
     cached = tokenized[0].reference_logprobs is not None and setup.compute != torch.float32
-    good = abs(loss - expected) < (1e-3 if cached else 1e-6) * max(1.0, abs(expected))
+    tolerance = 1e-3 if cached else 1e-6
+    passed = abs(loss - expected) < tolerance * max(1.0, abs(expected))
     agree = "{loss:.7f}, theory says {expected:.7f}: policy and reference agree"
     differ = "{loss:.7f}, theory says {expected:.7f}: policy and reference differ"
-    return Line("first loss", good, t(agree if good else differ, loss, expected))
+    return Line("first loss", passed, t(agree if passed else differ, loss, expected))
 
 
 def _longest_fits(setup: Setup) -> Line:
     learner = setup.learner
-    ordered = sorted(setup.train.tokenized, key=lambda t: -t.tokens)[: setup.config.prompts_per_step]
+    ordered = sorted(setup.train.tokenized, key=lambda record: -record.tokens)[: setup.config.prompts_per_step]
     part = [ordered[i] for i in microbatches(ordered, setup.config.tokens_per_microbatch)[0]]
     try:
         state = optimizer_for(setup.config, learner.parameters, learner.lr_scale)
@@ -202,27 +233,31 @@ def _longest_fits(setup: Setup) -> Line:
 
 _SHOWN = 320
 _SAME_TOKENS = re.compile(r"(<[^<>\s]+>)\1{3,}")
-"""The tokens of an image."""
+"""Matches a run of identical special tokens, such as an image's placeholders."""
 
 
 def as_read(tokenizer: ChatTokenizer, record: TokenizedRecord) -> Text:
-    """A record as the model reads it: control tokens are visible, and tokens in the loss are green and between « and »."""
+    """Render a record as the model sees it, with special tokens visible and loss tokens green between « and »."""
     text = Text(
         spoken(t("One record as the model reads it ({where}), trained tokens between « and »:\n  ", record.where))
     )
     text.append(_short(tokenizer, record.prompt))
     for n, ids in enumerate(record.responses):
-        text.append("\n  " if len(record.responses) > 1 else "")
+        if len(record.responses) > 1:
+            text.append("\n  ")
         mask = np.ones(len(ids), dtype=bool) if record.loss_mask is None else record.loss_mask[n]
         edges = [0, *(np.flatnonzero(np.diff(mask)) + 1), len(ids)]
         for start, end in pairwise(edges):
             part = _short(tokenizer, ids[start:end])
-            text.append(f"«{part}»" if mask[start] else part, style="green" if mask[start] else "")
+            if mask[start]:
+                text.append(f"«{part}»", style="green")
+            else:
+                text.append(part, style="")
     return text
 
 
 def prompt_as_read(tokenizer: ChatTokenizer, example: Example) -> Text:
-    """A prompt as the model reads it before it responds."""
+    """Render a prompt as the model sees it before it responds."""
     ids = np.asarray(tokenizer.encode_prompt(example.prompt, example.tools))
     return Text(
         spoken(t("One prompt as the model reads it ({where}):\n  {text}", example.where, _short(tokenizer, ids)))
@@ -230,21 +265,23 @@ def prompt_as_read(tokenizer: ChatTokenizer, example: Example) -> Text:
 
 
 def _short(tokenizer: ChatTokenizer, ids: np.ndarray) -> str:
-    """The text of the tokens in one line, without the middle if it is long."""
+    """Decode the tokens to a single line, eliding the middle if it is long."""
     text = "".join(c if c.isprintable() else repr(c)[1:-1] for c in tokenizer.decode(ids.tolist(), special=True))
     text = _SAME_TOKENS.sub(lambda same: f"{same[1]} x {len(same[0]) // len(same[1])} ", text)
-    return text if len(text) <= _SHOWN else f"{text[: _SHOWN // 2]} ... {text[-_SHOWN // 2 :]}"
+    if len(text) <= _SHOWN:
+        return text
+    return f"{text[: _SHOWN // 2]} ... {text[-_SHOWN // 2 :]}"
 
 
 def show(line: Line, console: Console) -> None:
-    """Print a check line."""
+    """Print the result of a check."""
     mark = ("pass", "green") if line.passed else ("FAIL", "red")
     parts = (spoken(mark[0]), mark[1]), "  ", (spoken(line.name), "bold"), spoken(": "), spoken(line.detail)
     console.print(Text.assemble(*parts), soft_wrap=True)
 
 
 def fast_check(setup: Setup) -> None:
-    """The quick lines before a run; the first that fails stops it."""
+    """Run the quick checks before training. Raises UserError for the first that fails."""
     for line in checks(setup, everything=False):
         if not line.passed:
             what = t("check failed: {name}: {detail}", t(line.name), t(line.detail))

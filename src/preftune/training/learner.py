@@ -1,4 +1,4 @@
-"""One optimizer step of any method: the only place where a loss meets an optimizer."""
+"""The optimizer step of every method: gradient accumulation, gradient clipping and the learning rate schedule."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from preftune.training.sharding import is_sharded, release
 
 
 class Interrupted(Exception):
-    """A step or an evaluation was given up before it changed anything: after a signal, or because of `error`."""
+    """A step or an evaluation was aborted before it changed anything, after a signal or because of `error`."""
 
     def __init__(self, error: UserError | None = None) -> None:
         self.error = error
@@ -37,7 +37,7 @@ class Interrupted(Exception):
 
 @dataclass(frozen=True)
 class Step:
-    """What one optimizer step did. `taken` is False if the loss or gradient was not finite: the weights then did not change."""
+    """The result of an optimizer step. `taken` is False if it was skipped for a non-finite loss or gradient."""
 
     loss: float
     grad_norm: float
@@ -60,22 +60,25 @@ class Schedule:
     floor: float = 0.1
 
     def __call__(self, step: int) -> float:
-        """Learning rate of optimizer step `step`, counted from 0."""
+        """Return the learning rate of optimizer step `step`, counted from 0."""
         warm = math.ceil(self.warmup * self.total)
         if step < warm:
             return self.peak * (step + 1) / warm
         if self.shape == "constant":
             return self.peak
         progress = min(1.0, (step - warm) / max(1, self.total - warm))
-        fall = 1 - progress if self.shape == "linear" else 0.5 * (1 + math.cos(math.pi * progress))
-        return self.peak * (self.floor + (1 - self.floor) * fall)
+        if self.shape == "linear":
+            decay = 1 - progress
+        else:
+            decay = 0.5 * (1 + math.cos(math.pi * progress))
+        return self.peak * (self.floor + (1 - self.floor) * decay)
 
 
 class Stepper(ABC):
-    """Steps the optimizer on the losses of micro-batches, whatever those are of."""
+    """Base class that accumulates gradients over micro-batches of any kind and steps the optimizer."""
 
     counts: ClassVar[str] = "tokens"
-    """What the size of a step is measured in, for progress lines."""
+    """The unit of a step's size, for the progress bar."""
 
     options: Any
     model: nn.Module
@@ -88,15 +91,15 @@ class Stepper(ABC):
     parameters: dict[str, Tensor]
     sharded: bool
     loss_shares: Mapping[str, float] | None = None
-    """What each record adds to the loss of the newest evaluation, by its id; None if the loss is no sum over records."""
+    """Each record's contribution to the latest evaluation loss, by id; None if the loss is not a sum over records."""
     right: Mapping[str, float] | None = None
-    """Share of each record's pairs that the newest evaluation had right, by its id. It is measured where this is not None before it."""
+    """Each record's pairwise accuracy in the latest evaluation, by id. It is only measured if not None beforehand."""
 
     @abstractmethod
     def losses(
         self, records: Sequence[Any], index: int, should_stop: Callable[[], bool]
     ) -> Iterator[tuple[Tensor, Metrics]]:
-        """Loss and metrics of each micro-batch; their sums are those of the whole step."""
+        """Yield the loss and metrics of each micro-batch. They sum to those of the whole step."""
 
     @abstractmethod
     def evaluate(
@@ -105,19 +108,20 @@ class Stepper(ABC):
         on_batch: Callable[[int], None] = lambda done: None,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> dict[str, float]:
-        """Loss and metrics over all of `records`, without gradient, weighted as in one large step."""
+        """Compute loss and metrics over all `records`, without gradient, weighted as in one large step."""
 
     def step(self, records: Sequence[Any], index: int, should_stop: Callable[[], bool] = lambda: False) -> Step:
-        """Optimizer step `index` (from 0) on the records of `records`; with several processes each computes a part of the micro-batches.
+        """Take optimizer step `index` (from 0) on `records`. Each process computes a part of the micro-batches.
 
         Raises Interrupted, with gradients dropped, if `should_stop()` is true between two micro-batches.
         """
         assert self.optimizer is not None and self.schedule is not None
-        self.model.train()  # activates gradient checkpointing and the adapter's dropout; the model's own dropout is 0
+        self.model.train()  # enables gradient checkpointing and the adapter's dropout; the model's dropout is 0
         sums = Sums()
         try:
             for loss, metrics in self.losses(records, index, should_stop):
-                # Processes that share weights or tokens must take part in each backward pass, and to ask a GPU would mean to wait for it.
+                # With FSDP or sequence parallelism every rank must join each backward pass.
+                # On a GPU, testing the loss would force a synchronization.
                 if self.sharded or self.world.sequence or loss.device.type != "cpu" or loss.isfinite():
                     loss.backward()
                 sums.add(loss, metrics)
@@ -129,9 +133,8 @@ class Stepper(ABC):
         if not self.sharded:
             self.world.sum_gradients(self.parameters.values())
         norms = [full(torch.nn.utils.clip_grad_norm_(part.values(), self.clip_norm)) for part in self.clipped_apart()]
-        norm = torch.linalg.vector_norm(
-            torch.stack([one.to(self.world.device) for one in norms])
-        )  # that of no gradient is on the CPU
+        # The norm of a group without gradients is on the CPU.
+        norm = torch.linalg.vector_norm(torch.stack([group_norm.to(self.world.device) for group_norm in norms]))
         lr = self.schedule(index)
         taken = bool(norm.isfinite()) and math.isfinite(total["loss"])
         if taken:
@@ -141,33 +144,34 @@ class Stepper(ABC):
             for moving in self.moving().values():
                 moving.follow(index, index + 1)
         self.optimizer.zero_grad(set_to_none=True)
-        ids, where = tuple(t.id for t in records), tuple(t.where for t in records)
-        counted = {
-            name: value for name, value in means(total).items() if total[f"{name}/below"]
-        }  # NaN would look like a fault
-        return Step(total["loss"], float(norm), lr, sum(t.tokens for t in records), counted, taken, ids, where)
+        ids = tuple(record.id for record in records)
+        where = tuple(record.where for record in records)
+        tokens = sum(record.tokens for record in records)
+        # Omit metrics with a zero denominator: their NaN would look like a failure.
+        counted = {name: value for name, value in means(total).items() if total[f"{name}/below"]}
+        return Step(total["loss"], float(norm), lr, tokens, counted, taken, ids, where)
 
     def lr_scale(self, name: str) -> float:
-        """What the learning rate of the parameter `name` is multiplied by."""
+        """Return the learning rate multiplier of the parameter `name`."""
         return 1.0
 
     def clipped_apart(self) -> list[dict[str, Tensor]]:
-        """Groups of parameters; each group's gradients are clipped by their common norm."""
+        """Return the groups of parameters whose gradient norms are clipped separately."""
         return [self.parameters]
 
     def moving(self) -> dict[str, MovingReference | RunningAverage]:
-        """A moving reference and a running average of the weights, by their names in a checkpoint."""
+        """Return the moving reference and the weight EMA, where present, by their names in a checkpoint."""
         both = {"reference": self.reference, "average": self.average}
-        return {name: one for name, one in both.items() if isinstance(one, MovingReference | RunningAverage)}
+        return {name: value for name, value in both.items() if isinstance(value, MovingReference | RunningAverage)}
 
     def tensors(self) -> dict[str, dict[str, Tensor]]:
-        """All tensors of a checkpoint: trained weights, optimizer state, moving reference and average."""
+        """Return all tensors of a checkpoint: trainable weights, optimizer state, moving reference and EMA."""
         assert self.optimizer is not None
-        moving = {name: dict(one.tensors) for name, one in self.moving().items()}
+        moving = {name: dict(weights.tensors) for name, weights in self.moving().items()}
         return {"model": dict(self.parameters), "optimizer": state_tensors(self.optimizer, self.parameters), **moving}
 
     def owner(self, group: str, name: str) -> Tensor | None:
-        """The parameter that a checkpoint's tensor belongs to."""
+        """Return the parameter that a checkpoint's tensor belongs to."""
         return self.parameters.get(name.rpartition("/")[0] if group == "optimizer" else name)
 
     @torch.no_grad()
@@ -182,8 +186,8 @@ class Stepper(ABC):
         """Load the weights among the tensors that `tensors` returned, without the optimizer's state."""
         release(self.model)
         _copy(tensors["model"], self.parameters)
-        for name, one in self.moving().items():
-            _copy(tensors[name], one.tensors)
+        for name, weights in self.moving().items():
+            _copy(tensors[name], weights.tensors)
 
 
 @dataclass
@@ -211,34 +215,36 @@ class Learner(Stepper):
         self.parameters = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
 
     def outputs(self, batch: Batch) -> Outputs:
-        """The outputs of policy and reference on one micro-batch, on its device; the models may be on another."""
-        near, device = batch.to(self.world.device), batch.input_ids.device
+        """Run policy and reference on a micro-batch. Outputs are on the batch's device, not always the model's."""
+        inputs = batch.to(self.world.device)
+        device = batch.input_ids.device
         reference = batch.reference_logprobs
         if reference is None and self.reference is not None:
-            reference = batch.per_response(self.reference(near).to(device))
+            reference = batch.per_response(self.reference(inputs).to(device))
         if not isinstance(self.model, RewardModel):
-            return on_device(Outputs(token_logprobs=self.model(near), reference_logprobs=reference), device)
+            return on_device(Outputs(token_logprobs=self.model(inputs), reference_logprobs=reference), device)
         if self.record_loss.token_scores:
-            return on_device(Outputs(token_scores=self.model.token_scores(near)), device)
+            return on_device(Outputs(token_scores=self.model.token_scores(inputs)), device)
         if not self.record_loss.language_head(self.options):
-            return on_device(Outputs(rewards=self.model(near)), device)
-        rewards, token_logprobs = self.model.with_logprobs(near)
+            return on_device(Outputs(rewards=self.model(inputs)), device)
+        rewards, token_logprobs = self.model.with_logprobs(inputs)
         return on_device(Outputs(rewards=rewards, token_logprobs=token_logprobs), device)
 
     def loss(self, batch: Batch, survey: float | None = None, progress: float = 0.0) -> tuple[Tensor, Metrics]:
-        """Loss and metrics of one micro-batch.
+        """Compute the loss and metrics of one micro-batch.
 
-        `survey` is the number over the whole step that it may need, `progress` the share of the run that is done.
+        `survey` is the step-wide statistic that the loss may need, and `progress` the completed share of the run.
         """
-        loss, metrics = self.record_loss(
-            replace(self.outputs(batch), survey=survey, progress=progress), batch, self.options
-        )
-        return (loss * 0, {}) if batch.idle else (loss, metrics)
+        outputs = replace(self.outputs(batch), survey=survey, progress=progress)
+        loss, metrics = self.record_loss(outputs, batch, self.options)
+        if batch.idle:
+            return loss * 0, {}
+        return loss, metrics
 
-    def _shares(self, batch: Batch, outputs: Outputs) -> tuple[Tensor, Metrics, Tensor]:
-        """Loss and metrics of a micro-batch, and [G] what each record adds to the loss.
+    def _loss_with_shares(self, batch: Batch, outputs: Outputs) -> tuple[Tensor, Metrics, Tensor]:
+        """Compute the loss and metrics of a micro-batch, and [G] each record's contribution to the loss.
 
-        A loss is a weighted sum, so that is its derivative by a factor of the record's weights.
+        The loss is a weighted sum, so a contribution is its derivative by a factor on the record's weights.
         """
         with torch.enable_grad():
             factor = torch.ones(
@@ -251,16 +257,19 @@ class Learner(Stepper):
                 response_weight=batch.response_weight * factor.unsqueeze(1),
             )
             loss, metrics = self.record_loss(outputs, weighted, self.options)
-            shares = torch.autograd.grad(loss, factor, allow_unused=True)[0] if loss.requires_grad else None
-        return loss.detach(), metrics, torch.zeros_like(factor) if shares is None else shares
+            shares = None
+            if loss.requires_grad:
+                shares = torch.autograd.grad(loss, factor, allow_unused=True)[0]
+        if shares is None:
+            shares = torch.zeros_like(factor)
+        return loss.detach(), metrics, shares
 
-    def _right(self, batch: Batch, outputs: Outputs) -> Iterator[float]:
-        """The accuracy of each record: that of the batch where only its own pairs are there."""
-        for own in torch.eye(len(batch.ids), dtype=torch.bool, device=batch.preference.device)[:, :, None, None]:
-            rated = None if batch.target_ratings is None else batch.target_ratings.masked_fill(~own, torch.nan)
-            _, metrics = self.record_loss(
-                outputs, replace(batch, preference=batch.preference * own, target_ratings=rated), self.options
-            )
+    def _record_accuracies(self, batch: Batch, outputs: Outputs) -> Iterator[float]:
+        """Yield each record's accuracy: that of the batch with the pairs of all other records masked out."""
+        for mask in torch.eye(len(batch.ids), dtype=torch.bool, device=batch.preference.device)[:, :, None, None]:
+            ratings = None if batch.target_ratings is None else batch.target_ratings.masked_fill(~mask, torch.nan)
+            masked = replace(batch, preference=batch.preference * mask, target_ratings=ratings)
+            _, metrics = self.record_loss(outputs, masked, self.options)
             above, below = metrics["accuracy"]
             yield float(above / below)
 
@@ -268,7 +277,7 @@ class Learner(Stepper):
     def survey(
         self, records: Sequence[TokenizedRecord], progress: float = 0.0, should_stop: Callable[[], bool] = lambda: False
     ) -> float | None:
-        """The number over the whole step that the method's loss needs, or None."""
+        """Compute the step-wide statistic that the loss needs, such as KTO's KL baseline. Return None otherwise."""
         survey = self.record_loss.survey
         if survey is None or not survey.needed(self.options, progress):
             return None
@@ -279,13 +288,13 @@ class Learner(Stepper):
             measured = survey.measure(self.outputs(batch), batch)
             if not batch.idle:
                 rows.append(measured.double().cpu())
-        every = [one for part in self.world.gather(rows) for one in part]
-        return survey.result(torch.cat(every)) if every else 0.0
+        all_rows = [row for part in self.world.gather(rows) for row in part]
+        return survey.result(torch.cat(all_rows)) if all_rows else 0.0
 
     def losses(
         self, records: Sequence[TokenizedRecord], index: int, should_stop: Callable[[], bool]
     ) -> Iterator[tuple[Tensor, Metrics]]:
-        """Loss and metrics of each micro-batch; their sums are those of the whole step."""
+        """Yield the loss and metrics of each micro-batch. They sum to those of the whole step."""
         progress = index / self.schedule.total if self.schedule else 0.0
         survey = self.survey(records, progress, should_stop)
         for batch in self._batches(records):
@@ -300,16 +309,16 @@ class Learner(Stepper):
         on_batch: Callable[[int], None] = lambda done: None,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> dict[str, float]:
-        """Loss and metrics over all of `records`, without gradient, weighted as in one large step.
+        """Compute loss and metrics over all `records`, without gradient, weighted as in one large step.
 
-        Where there is an accuracy, `compared` is the number of prompts that it is a mean over.
+        If there is an accuracy, `compared` is the number of prompts that it averages over.
 
         Raises Interrupted if `should_stop()` is true between two micro-batches.
         """
         self.model.eval()
         sums = Sums()
         shares: list[tuple[tuple[str, ...], list[float]]] = []
-        right: dict[str, float] = {}
+        accuracies: dict[str, float] = {}
         done = 0
         survey = self.survey(records, should_stop=should_stop)
         for batch in self._batches(records):
@@ -319,31 +328,27 @@ class Learner(Stepper):
                 sums.add(*self.loss(batch, survey))
                 continue
             outputs = replace(self.outputs(batch), survey=survey)
-            loss, metrics, each = self._shares(batch, outputs)
+            loss, metrics, record_shares = self._loss_with_shares(batch, outputs)
             if self.right is not None:
-                right |= {
-                    name: share
-                    for name, share in zip(batch.ids, self._right(batch, outputs), strict=True)
-                    if math.isfinite(share)
-                }
+                for name, accuracy in zip(batch.ids, self._record_accuracies(batch, outputs), strict=True):
+                    if math.isfinite(accuracy):
+                        accuracies[name] = accuracy
             sums.add(loss, metrics)
-            shares.append((batch.ids, each.tolist()))
+            shares.append((batch.ids, record_shares.tolist()))
             done += len(batch.ids)
             on_batch(done)
         release(self.model)
         result = evaluated(self.world.sum_numbers(sums.read()))
         self.loss_shares = added_up(self.world.gather(shares), result["loss"])
         if self.right is not None:
-            self.right = {name: share for part in self.world.gather(right) for name, share in part.items()}
+            self.right = {name: value for part in self.world.gather(accuracies) for name, value in part.items()}
         return result
 
     def _batches(self, records: Sequence[TokenizedRecord], reduction: Reduction | None = None) -> Iterator[Batch]:
-        """Micro-batches on the device of the losses: that of the model, or the CPU if it has no float64."""
-        totals, reduction, device = (
-            Totals.of(records),
-            reduction or self.record_loss.reduction,
-            exact_device(self.world.device),
-        )
+        """Yield micro-batches on the device for losses: the model's, or the CPU if that device has no float64."""
+        totals = Totals.of(records)
+        reduction = reduction or self.record_loss.reduction
+        device = exact_device(self.world.device)
         parts = process_microbatches(records, self.tokens_per_microbatch, *self.world.batches)
         for number, (part, idle) in enumerate(parts, 1):
             if isinstance(self.model, FSDPModule):
@@ -354,7 +359,7 @@ class Learner(Stepper):
 
 
 def on_device(outputs: Outputs, device: torch.device) -> Outputs:
-    """The outputs with their tensors on a device."""
+    """Return the outputs with their tensors moved to `device`."""
     moved: dict[str, Any] = {
         name: value.to(device) for name, value in vars(outputs).items() if isinstance(value, Tensor)
     }
@@ -362,31 +367,34 @@ def on_device(outputs: Outputs, device: torch.device) -> Outputs:
 
 
 def added_up(parts: Iterable[Iterable[tuple[Sequence[str], Sequence[float]]]], loss: float) -> dict[str, float] | None:
-    """What each record adds to the loss, by its id, from the micro-batches of all processes; None if that does not give the loss."""
+    """Sum each record's loss contribution, by id, over all processes. Return None if they do not add up to `loss`."""
     shares: dict[str, float] = {}
-    for ids, each in (batch for part in parts for batch in part):
-        for name, share in zip(ids, each, strict=True):
-            shares[name] = shares.get(name, 0.0) + share
-    return shares if math.isclose(sum(shares.values()), loss, rel_tol=1e-4, abs_tol=1e-6) else None
+    for part in parts:
+        for ids, record_shares in part:
+            for name, share in zip(ids, record_shares, strict=True):
+                shares[name] = shares.get(name, 0.0) + share
+    if math.isclose(sum(shares.values()), loss, rel_tol=1e-4, abs_tol=1e-6):
+        return shares
+    return None
 
 
 def _copy(saved: Mapping[str, Tensor], into: Mapping[str, Tensor]) -> None:
     if saved.keys() != into.keys():
-        odd = sorted(saved.keys() ^ into.keys())[:3]
-        raise ValueError(f"the checkpoint's tensors are not this model's: {', '.join(odd)}")
+        mismatched = sorted(saved.keys() ^ into.keys())[:3]
+        raise ValueError(f"the checkpoint's tensors are not this model's: {', '.join(mismatched)}")
     for name, tensor in into.items():
         tensor.copy_(saved[name])
 
 
 class Sums:
-    """Loss and metrics of micro-batches, added up. They stay on their device until `read`, so that a GPU is waited for once a step."""
+    """Accumulates loss and metrics of micro-batches. They stay on the device until `read`: one GPU sync per step."""
 
     def __init__(self) -> None:
         self._names: list[str] = []
         self._values: list[Tensor] = []
 
     def add(self, loss: Tensor, metrics: Metrics) -> None:
-        """Add those of a micro-batch."""
+        """Add the loss and metrics of a micro-batch."""
         named = {"loss": loss}
         for name, (numerator, denominator) in metrics.items():
             named |= {f"{name}/above": numerator, f"{name}/below": denominator}
@@ -394,23 +402,29 @@ class Sums:
         self._values += [value.detach() for value in named.values()]
 
     def read(self) -> dict[str, float]:
-        """The sums: the loss, and numerator and denominator of each metric."""
+        """Return the sums of the loss, and of each metric's numerator and denominator."""
         sums: dict[str, float] = {}
-        numbers = torch.stack([value.double().reshape(()) for value in self._values]).tolist() if self._values else []
+        numbers = []
+        if self._values:
+            numbers = torch.stack([value.double().reshape(()) for value in self._values]).tolist()
         for name, number in zip(self._names, numbers, strict=True):
             sums[name] = sums.get(name, 0.0) + number
         return sums
 
 
 def means(sums: dict[str, float]) -> dict[str, float]:
-    """The metrics of a step from its sums; NaN where nothing was counted."""
+    """Compute each metric from its summed numerator and denominator. It is NaN if the denominator is 0."""
     names = [key.removesuffix("/above") for key in sums if key.endswith("/above")]
-    return {
-        name: sums[f"{name}/above"] / sums[f"{name}/below"] if sums[f"{name}/below"] else float("nan") for name in names
-    }
+    metrics = {}
+    for name in names:
+        denominator = sums[f"{name}/below"]
+        metrics[name] = sums[f"{name}/above"] / denominator if denominator else float("nan")
+    return metrics
 
 
 def evaluated(sums: dict[str, float]) -> dict[str, float]:
-    """The result of an evaluation from its sums: loss, metrics, and over how many pairs the accuracy is."""
-    compared = {"compared": float(round(sums["accuracy/below"]))} if "accuracy/below" in sums else {}
-    return {"loss": sums["loss"], **means(sums), **compared}
+    """Compute an evaluation's result from its sums: loss, metrics, and the sample size of the accuracy."""
+    result = {"loss": sums["loss"], **means(sums)}
+    if "accuracy/below" in sums:
+        result["compared"] = float(round(sums["accuracy/below"]))
+    return result

@@ -1,6 +1,6 @@
-"""The one training loop: it takes steps from a source, logs and evaluates them, saves checkpoints, and writes the final model.
+"""The training loop of all methods: logging, evaluation, early stopping, checkpointing and the final model.
 
-A run that is killed at any moment and started again ends with the same bytes as one that was not.
+A run that is killed at any moment and resumed produces the same bytes as an uninterrupted one.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ from preftune.training.figures import evaluation_line, progress_note
 from preftune.training.learner import Interrupted, Schedule, Step, Stepper
 from preftune.training.optimizer import optimizer_for
 from preftune.training.plan import after_out_of_memory
+from preftune.training.setup import abbreviate_list
 
 
 class StepSource(Protocol):
-    """Where steps come from: records that exist before the run, or responses that the policy samples during it."""
+    """Produces training steps, from fixed records (offline) or from responses that the policy samples (online)."""
 
     @property
     def total(self) -> int:
@@ -37,34 +38,34 @@ class StepSource(Protocol):
 
     @property
     def early_stop(self) -> str | None:
-        """Why the run must end now, or None."""
+        """The reason why the run must stop now, or None."""
 
     @property
     def rollback_before(self) -> int | None:
-        """The final model must be older than this step; None if any will do."""
+        """The final model must come from before this step; None if there is no such limit."""
 
     def steps(self, done: int) -> Iterator[tuple[int, Step]]:
-        """Take the steps after the first `done`, one each time the loop asks; yields how many are done then, and what the step did.
+        """Lazily take the steps after the first `done`, yielding the new step count and the result of each.
 
-        Raises Interrupted when a signal or a failing judge ends a step before it changed anything.
+        Raises Interrupted if a signal or a failing judge aborts a step before it changed anything.
         """
 
     def evaluate(self, done: int) -> Mapping[str, float | None]:
-        """Metrics on held-out data after `done` steps, None where one could not be measured; empty if there is no such data."""
+        """Return held-out metrics after `done` steps (None if unmeasurable); empty without held-out data."""
 
     def state(self) -> dict[str, Any]:
-        """What a checkpoint must remember of the source, as JSON."""
+        """Return the JSON-serializable state to store in a checkpoint."""
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Go back to what `state` returned."""
+        """Load a state that `state` returned."""
 
     def save_model(self, output: Path) -> None:
-        """Write the model as it is now to `output/final`. Every process calls it."""
+        """Write the current model to `output/final`. Every process must call it."""
 
 
 @dataclass
 class Progress:
-    """What a checkpoint remembers beside weights, optimizer, random states and the source's state."""
+    """The loop's state in a checkpoint, alongside weights, optimizer, RNG states and the source's state."""
 
     tokens: int = 0
     bad_steps: int = 0
@@ -73,14 +74,14 @@ class Progress:
     best_step: int | None = None
     evaluations_without_gain: int = 0
     stopped: str = ""
-    """Why a callback ended the run."""
+    """The reason why a callback stopped the run."""
     total: int = 0
-    """Steps that the whole run was to have; 0 in checkpoints of earlier releases."""
+    """Planned number of steps; 0 in checkpoints of earlier releases."""
 
 
 @dataclass
 class Loop:
-    """A run under way: `done` steps are taken, and the newest checkpoint is of step `saved` (-1: there is none that knows everything)."""
+    """The training loop. `done` steps are complete; `saved` is the step of the latest up-to-date checkpoint, or -1."""
 
     job: Job
     learner: Stepper
@@ -92,28 +93,28 @@ class Loop:
     progress: Progress = field(default_factory=Progress)
     rng: dict[str, Any] = field(default_factory=checkpoint.rng_state)
     newest: dict[str, float] = field(default_factory=dict)
-    """Metrics of the newest step, and of the rollout that it belongs to."""
+    """Metrics of the latest step and of its rollout."""
     held_out: Mapping[str, float | None] = field(default_factory=dict)
-    """Metrics of the newest evaluation."""
+    """Metrics of the latest evaluation."""
 
     def __post_init__(self) -> None:
-        config, learner = self.job.config, self.learner
-        self.config, self.total = config, self.source.total
+        learner = self.learner
+        self.config = config = self.job.config
+        self.total = self.source.total
         self.progress.total = self.total
         if config.reference_sync is not None and config.reference_sync.every >= self.total:
             what = t("the reference would never move: the run has {steps} steps", self.total)
-            fix = (
-                t("Set it below {steps}, or set reference_sync to null.", self.total)
-                if self.total > 1
-                else "Set reference_sync to null."
-            )
+            fix = "Set reference_sync to null."
+            if self.total > 1:
+                fix = t("Set it below {steps}, or set reference_sync to null.", self.total)
             raise UserError(what, where="reference_sync.every", fix=fix)
         learner.optimizer = optimizer_for(config, learner.parameters, learner.lr_scale)
         learner.schedule = Schedule(config.lr, self.total, config.warmup, config.schedule, config.min_lr_ratio)
 
     def restore(self) -> bool:
-        """Go back to the newest valid checkpoint; False if there is none."""
-        job, folder = self.job, self.job.output / CHECKPOINTS
+        """Resume from the latest valid checkpoint. Return False if there is none."""
+        job = self.job
+        folder = job.output / CHECKPOINTS
         newest = checkpoint.recover(folder) if job.world.first else None
         step = job.world.share(newest.step if newest else None)
         if step is not None:
@@ -125,10 +126,9 @@ class Loop:
             self.learner.restore(newest.everything(self.learner.owner))
             self.source.restore(newest.state["source"])
             self.progress = Progress(**newest.state["progress"])
-            if (
-                0 < self.progress.total < self.total
-            ):  # it is trained for longer, so what ended it before does not end it now
-                self.progress.stopped, self.progress.evaluations_without_gain = "", 0
+            if 0 < self.progress.total < self.total:  # the run was extended, so earlier reasons to stop are void
+                self.progress.stopped = ""
+                self.progress.evaluations_without_gain = 0
             self.progress.total = self.total
             self.done = self.saved = step
             self.rng = newest.state["rng"]
@@ -139,19 +139,19 @@ class Loop:
         return step is not None
 
     def run(self) -> None:
-        """Take all steps that are left and write the final model. Raises Stopped after a signal, when everything is saved."""
+        """Take the remaining steps and write the final model. After a signal, save a checkpoint and raise Stopped."""
         self.job.stop.patient = True
         checkpoint.restore_rng(self.rng)  # checks before the run may have used random numbers
         ending: BaseException | None = None
         try:
-            with meter(self.job.console, "steps", self.total, self.done) as shown:
-                self._train(shown)
+            with meter(self.job.console, "steps", self.total, self.done) as progress_bar:
+                self._train(progress_bar)
         except Interrupted as interruption:
             ending = interruption.error or self.job.stop.stopped(t("Step {step} is saved", self.done))
         except (MemoryError, RuntimeError) as error:
             if not out_of_memory(error):
                 raise
-            if self.job.world.size > 1:  # the others are in the middle of the step, so nothing can be saved
+            if self.job.world.size > 1:  # the other ranks are mid-step, so nothing can be saved
                 what = t(
                     "process {rank} ran out of memory in step {step}; the last checkpoint is kept",
                     self.job.world.rank,
@@ -161,9 +161,8 @@ class Loop:
             ending = UserError(
                 t("out of memory after step {step}, which is saved", self.done), fix=after_out_of_memory(self.config)
             )
-        if (
-            ending is not None
-        ):  # saved only here: inside `except` the error would still hold the memory of the unfinished step
+        # Save outside `except`, where the traceback would still hold the memory of the unfinished step.
+        if ending is not None:
             checkpoint.restore_rng(self.rng)
             self._save()
             raise ending
@@ -172,13 +171,13 @@ class Loop:
                 t("Stopped early at step {step}: {reason}.", self.done, self.early_stop), soft_wrap=True
             )
         self._finish()
-        self._tell("at_end", {})
+        self._run_callbacks("at_end", {})
         if self.job.callbacks.error:
             raise self.job.callbacks.error
 
     @property
     def early_stop(self) -> str | None:
-        """Why the run ends before its last step, or None."""
+        """The reason why the run stops before its last step, or None."""
         if self.progress.stopped:
             return self.progress.stopped
         stopping = self.config.early_stopping
@@ -186,29 +185,30 @@ class Loop:
             return t("no gain in {metric} for {patience} evaluations", stopping.metric, stopping.patience)
         return self.source.early_stop
 
-    def _train(self, shown: Meter) -> None:
+    def _train(self, progress_bar: Meter) -> None:
         if self.done == 0 and self.saved < 0:
             self.progress.evaluation_due = bool(self.config.eval_every)
         self._evaluate_and_save(self.done - 1)
+        if self.early_stop:
+            return
         start = time.monotonic()
-        for done, step in () if self.early_stop else self._announced(self.source.steps(self.done)):
-            before, self.done, self.rng = self.done, done, checkpoint.rng_state()
+        for done, step in self._with_before_step_hook(self.source.steps(self.done)):
+            before = self.done
+            self.done = done
+            self.rng = checkpoint.rng_state()
             failpoint("step")
-            step.metrics.update(
-                self._tell(
-                    "after_step", {**step.metrics, "loss": step.loss, "lr": step.lr, "grad_norm": step.grad_norm}
-                )
-            )
+            step_metrics = {**step.metrics, "loss": step.loss, "lr": step.lr, "grad_norm": step.grad_norm}
+            step.metrics.update(self._run_callbacks("after_step", step_metrics))
             self._log(step, time.monotonic() - start)
             stopped = bool(self.progress.stopped)
             self.progress.evaluation_due = (
                 done == self.total or stopped or _passed(self.config.eval_every, before, done)
             )
             if not step.taken:
-                self._skipped(step)
+                self._report_skipped_step(step)
             self.newest |= {**step.metrics, "loss": step.loss}
             speed = f"{step.tokens / max(1e-9, time.monotonic() - start):.0f} {self.learner.counts}/s"
-            shown.at(done, listed([progress_note(self.newest, self.held_out), speed]))
+            progress_bar.at(done, listed([progress_note(self.newest, self.held_out), speed]))
             self._evaluate_and_save(before)
             failed = self.job.callbacks.error
             if self.job.world.any(self.job.stop.requested is not None or failed is not None):
@@ -217,17 +217,18 @@ class Loop:
                 return
             start = time.monotonic()
 
-    def _announced(self, steps: Iterator[tuple[int, Step]]) -> Iterator[tuple[int, Step]]:
-        """The steps; callbacks are told before each is taken."""
+    def _with_before_step_hook(self, steps: Iterator[tuple[int, Step]]) -> Iterator[tuple[int, Step]]:
+        """Yield the steps, calling the `before_step` callbacks before each is taken."""
         while True:
             if self.done < self.total:
-                self._tell("before_step", {})
-            if (step := next(steps, None)) is None:
+                self._run_callbacks("before_step", {})
+            step = next(steps, None)
+            if step is None:
                 return
             yield step
 
-    def _tell(self, name: str, metrics: Mapping[str, float | None]) -> dict[str, float]:
-        """Tell the callbacks what happened; returns the metrics that they add."""
+    def _run_callbacks(self, name: str, metrics: Mapping[str, float | None]) -> dict[str, float]:
+        """Call the callback hook `name` and return the metrics that it adds."""
         job = self.job
         added = job.tell(
             name, Moment(self.done, self.total, self.learner.model, job.output, job.world.first, dict(metrics))
@@ -237,6 +238,7 @@ class Loop:
 
     def _log(self, step: Step, seconds: float) -> None:
         self.progress.tokens += step.tokens
+        skipped_records = {} if step.taken else {"records": list(step.ids), "where": list(step.where)}
         row = {
             "loss": step.loss,
             **step.metrics,
@@ -245,28 +247,29 @@ class Loop:
             "tokens": step.tokens,
             "tokens_seen": self.progress.tokens,
             "taken": step.taken,
-            **({} if step.taken else {"records": list(step.ids), "where": list(step.where)}),
+            **skipped_records,
             "seconds": round(seconds, 4),
             "peak_memory": peak_memory(),
         }
         self.job.log(self.done, "train", row)
 
-    def _skipped(self, step: Step) -> None:
+    def _report_skipped_step(self, step: Step) -> None:
         """Report a step with a non-finite loss or gradient; raise NonFiniteError after too many."""
         self.progress.bad_steps += 1
         line = "[yellow]step {step}: loss {loss}, gradient norm {norm}: weights not changed; records {places}[/yellow]"
-        places = ", ".join(step.where[:8]) + (" ..." if len(step.where) > 8 else "")
+        places = abbreviate_list(step.where, 8)
         self.job.console.print(t(line, self.done, step.loss, step.grad_norm, places), soft_wrap=True)
         if self.progress.bad_steps > self.config.max_bad_steps:
             self._save()
             what = (
-                "{n} steps gave a non-finite loss or gradient (max_bad_steps={most}); weights are those of the last good step; "
-                "the records are in {output}/metrics.jsonl. Try a lower lr."
+                "{n} steps gave a non-finite loss or gradient (max_bad_steps={most}); "
+                "weights are those of the last good step; the records are in {output}/metrics.jsonl. "
+                "Try a lower lr."
             )
             raise NonFiniteError(t(what, self.progress.bad_steps, self.config.max_bad_steps, self.config.output))
 
     def _evaluate_and_save(self, before: int) -> None:
-        """Do what is due now that `done` steps are taken, and `before` were the last time."""
+        """Evaluate and save a checkpoint if due. `before` is the step count at the previous call."""
         if self.progress.evaluation_due:
             self._evaluate()
         due = self.done == self.total or _passed(self.config.save_every, before, self.done)
@@ -277,38 +280,44 @@ class Loop:
         start = time.monotonic()
         metrics = self.source.evaluate(self.done)
         if metrics:
-            metrics = {**metrics, **self._tell("after_evaluation", metrics)}
-            known = {name: value for name, value in metrics.items() if value is not None}
-            self.job.log(
-                self.done,
-                "eval",
-                {**known, "seconds": round(time.monotonic() - start, 4), "peak_memory": peak_memory()},
-            )
+            metrics = {**metrics, **self._run_callbacks("after_evaluation", metrics)}
+            measured = {name: value for name, value in metrics.items() if value is not None}
+            seconds = round(time.monotonic() - start, 4)
+            self.job.log(self.done, "eval", {**measured, "seconds": seconds, "peak_memory": peak_memory()})
             self.held_out = metrics
             self.job.console.print(evaluation_line(self.done, metrics), soft_wrap=True)
-            self._compare(metrics)
+            self._track_best_metric(metrics)
             if 0 < self.done < self.total:
                 self.on_evaluation(self.done)
         self.progress.evaluation_due = False
-        self.saved = -1  # a checkpoint from before this evaluation does not know its outcome
+        self.saved = -1  # an existing checkpoint of this step lacks the outcome of this evaluation
 
-    def _compare(self, metrics: Mapping[str, float | None]) -> None:
-        """Remember the best evaluation, and count those since that were no better."""
-        stopping, progress = self.config.early_stopping, self.progress
-        name = stopping.metric if stopping else self.config.best_metric
+    def _track_best_metric(self, metrics: Mapping[str, float | None]) -> None:
+        """Record the best evaluation, and count the evaluations without improvement for early stopping."""
+        stopping = self.config.early_stopping
+        progress = self.progress
+        name = self.config.best_metric
+        mode = self.config.best_mode
+        min_delta = 0.0
+        if stopping:
+            name = stopping.metric
+            mode = stopping.mode
+            min_delta = stopping.min_delta
         if name is None:
             return
         require_metric(self.config, metrics)
-        mode, least = (stopping.mode, stopping.min_delta) if stopping else (self.config.best_mode, 0.0)
         value = metrics[name]
         if value is not None and math.isfinite(value):
-            gain = (
-                math.inf
-                if progress.best_value is None
-                else (value - progress.best_value) * (1 if mode == "max" else -1)
-            )
-            if gain > least:
-                progress.best_value, progress.best_step, progress.evaluations_without_gain = value, self.done, 0
+            if progress.best_value is None:
+                gain = math.inf
+            elif mode == "max":
+                gain = value - progress.best_value
+            else:
+                gain = progress.best_value - value
+            if gain > min_delta:
+                progress.best_value = value
+                progress.best_step = self.done
+                progress.evaluations_without_gain = 0
                 return
         progress.evaluations_without_gain += 1
 
@@ -316,7 +325,8 @@ class Loop:
         """Write a checkpoint of the last step and its evaluation, if there is none yet."""
         if self.saved == self.done:
             return
-        directory, source = self.job.directory, self.source.state()
+        directory = self.job.directory
+        source = self.source.state()
         if directory is not None:
             directory.metrics.sync()
         if directory is not None or self.learner.sharded:
@@ -338,7 +348,8 @@ class Loop:
 
     def _finish(self) -> None:
         """Write the final model."""
-        world, folder = self.job.world, self.job.output / CHECKPOINTS
+        world = self.job.world
+        folder = self.job.output / CHECKPOINTS
         chosen = world.share(self._final_step(folder) if world.first else None)
         if chosen != self.done and (world.first or self.learner.sharded):
             best = checkpoint.load(checkpoint.step_path(folder, chosen), verify=world.first)
@@ -349,27 +360,32 @@ class Loop:
             self.learner.average.install()
         failpoint("final.before")
         self.source.save_model(self.job.output)
-        if (directory := self.job.directory) is not None:
-            if chosen != self.done and (manifest := directory.manifest()):
+        directory = self.job.directory
+        if directory is not None:
+            manifest = directory.manifest() if chosen != self.done else None
+            if manifest:
                 directory.write_manifest(manifest.model_copy(update={"final_step": chosen}))
             write_card(directory, chosen)
         failpoint("final.after")
         world.share(None)
 
     def _final_step(self, folder: Path) -> int:
-        """The step of the final model: the best by early stopping, one before the source's alarm, or the last."""
+        """Choose the step of the final model: the best under early stopping, one before an alarm, or the last."""
         alarm = self.source.rollback_before
         if alarm is None:
             best = self.progress.best_step
-            return self.done if best is None or self.config.early_stopping is None else best
+            if best is None or self.config.early_stopping is None:
+                return self.done
+            return best
         older = [step for step in checkpoint.saved_steps(folder) if step < alarm]
-        if not older:
-            self.job.console.print(
-                "[yellow]No checkpoint is older than the alarm: the final model is the last one.[/yellow]"
-            )
-        return older[-1] if older else self.done
+        if older:
+            return older[-1]
+        self.job.console.print(
+            "[yellow]No checkpoint is older than the alarm: the final model is the last one.[/yellow]"
+        )
+        return self.done
 
 
 def _passed(interval: int | None, before: int, done: int) -> bool:
-    """Whether a multiple of `interval` lies after `before`, up to `done`: an online method may leave steps out."""
+    """Return whether a multiple of `interval` is in (before, done]. Online methods may skip steps."""
     return interval is not None and done // interval > max(before, 0) // interval

@@ -1,6 +1,6 @@
-"""Memory and operations of a training run, before it: one micro-batch goes through the model with tensors that have a shape but no data.
+"""Estimates of a run's peak memory and FLOPs, from one micro-batch with fake tensors, which have shapes but no data.
 
-`preftune plan`, `preftune check`, the table in the documentation and the advice after running out of memory all use these numbers.
+`preftune plan`, `preftune check`, the table in the documentation and the out-of-memory advice all use them.
 """
 
 from __future__ import annotations
@@ -38,33 +38,33 @@ from preftune.sampling.engine import cache_size
 
 FP32 = 4
 NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)
-"""Bytes of a weight in 4 bits, with its share of the scales."""
+"""Bytes per 4-bit weight, including its share of the scales."""
 EIGHT_BIT = 2 * (1 + 4 / 256)
-"""Bytes of AdamW's state for a weight, in 8 bits."""
+"""Bytes of 8-bit AdamW state per weight."""
 LARGE = 32 * 2**20
-"""Bytes of a block that does not fit where the activations of a layer were: logits, and gradients of the vocabulary."""
+"""Bytes from which a block cannot reuse a layer's freed activations: logits, and gradients of the embeddings."""
 RESERVED = 2**30
-"""GPU memory that CUDA and its libraries take."""
+"""Bytes of GPU memory that CUDA and its libraries use."""
 FILLED = 0.85
-"""Share of its memory that a GPU may need for a copy of a model that could also be divided."""
+"""Largest share of a GPU's memory that a replica may fill before the model is sharded instead."""
 FEW = (2, 4)
-"""Layers of the two models that are computed; memory grows by the same amount with each further layer."""
+"""Layer counts of the two models that are traced. Memory grows linearly with further layers."""
 
 
 Records = Callable[[int], Sequence[TokenizedRecord]]
-"""From a number of tokens to the records of the fullest micro-batch with so many at most."""
+"""Maps a token budget to the records of the fullest micro-batch within it."""
 _MEASURED: dict[Any, dict[str, float]] = {}
-"""Sizes by what they depend on: the search for settings that fit asks for them again and again."""
+"""Cache of traced sizes: the search for settings that fit requests them repeatedly."""
 
 
 @dataclass(frozen=True)
 class MemoryEstimate:
-    """The peak of a run in bytes, by part, and floating-point operations for each token."""
+    """A run's peak memory in bytes by component, and its FLOPs per token."""
 
     parts: dict[str, float]
     operations: float
     gathered: float = 0.0
-    """Bytes that a process holds whole, for a moment, of a model that is divided over processes."""
+    """Bytes of a sharded model that a process temporarily holds in full."""
 
     @property
     def total(self) -> float:
@@ -73,20 +73,26 @@ class MemoryEstimate:
 
 
 def typical(config: RunConfig) -> Records:
-    """Records of `max_length` tokens, half of them in two responses, for a run whose data is not known."""
-    draw = lambda size: np.zeros(max(1, size), dtype=np.int64)
-    score, order, part = np.array([1.0, 0.0]), np.array([[0.0, 1.0], [0.0, 0.0]]), config.max_length // 4
-    record = TokenizedRecord("", "", draw(2 * part), (draw(part), draw(part)), (True, True), score, order)
+    """Return placeholder records for a run with unknown data: `max_length` tokens, half of them in two responses."""
+
+    def placeholder(size: int) -> np.ndarray:
+        return np.zeros(max(1, size), dtype=np.int64)
+
+    scores = np.array([1.0, 0.0])
+    preference = np.array([[0.0, 1.0], [0.0, 0.0]])
+    quarter = config.max_length // 4
+    responses = (placeholder(quarter), placeholder(quarter))
+    record = TokenizedRecord("", "", placeholder(2 * quarter), responses, (True, True), scores, preference)
     return lambda tokens: [record] * max(1, tokens // record.tokens)
 
 
 def copy_fits(config: RunConfig, whole: MemoryEstimate, available: float) -> bool:
-    """Whether each process gets a copy of a model that is large, but trains an adapter only: to gather it takes longer than the step."""
+    """Return whether to replicate a large model that trains only LoRA: gathering shards takes longer than its step."""
     return config.lora is not None and whole.total < FILLED * available
 
 
 def adapter_fits(config: RunConfig, compute: torch.dtype, device: torch.device) -> bool:
-    """`copy_fits` on this device, for a run whose records are not yet cut into micro-batches."""
+    """Apply `replica_fits` to this device, for a run whose micro-batches are not yet known."""
     if config.lora is None:
         return False
     try:
@@ -102,10 +108,11 @@ def adapter_fits(config: RunConfig, compute: torch.dtype, device: torch.device) 
 def estimate(
     config: RunConfig, tokenized: Sequence[TokenizedRecord], compute: torch.dtype, *, on_cpu: bool, program: float = 0.0
 ) -> MemoryEstimate:
-    """The peak memory of training with `records` in the largest micro-batch. `program` is what Python itself takes."""
-    method, source = find(config.use or ""), locate(config.model)
+    """Estimate the peak memory with `tokenized` as the largest micro-batch. `program` is what Python itself uses."""
+    method = find(config.use or "")
+    source = locate(config.model)
     adapter = config.lora and config.lora.model_copy(update={"base": "auto"})
-    seen = tuple(one.images is not None for one in tokenized)
+    has_images = tuple(record.images is not None for record in tokenized)
     key = (
         method.name,
         config.model,
@@ -114,17 +121,18 @@ def estimate(
         config.sequence_parallel,
         config.frozen,
         collate(tokenized).layout,
-        seen,
+        has_images,
         compute,
         on_cpu,
     )
-    size = _MEASURED.get(key) or _MEASURED.setdefault(key, _measured(config, source, tokenized, compute, on_cpu))
-    trained, frozen = size["trained"], size["frozen_bytes"]
-    if config.lora is not None and config.lora.base == "nf4":
-        frozen += (
-            size["linear"] * (NF4 - compute.itemsize) + size["largest"] * compute.itemsize
-        )  # one layer is unpacked at a time
-    state = 0.0 if config.offload == "optimizer" else EIGHT_BIT if config.optimizer == "adamw_8bit" else 2 * FP32
+    if key not in _MEASURED:
+        _MEASURED[key] = _measured(config, source, tokenized, compute, on_cpu)
+    size = _MEASURED[key]
+    trained = size["trained"]
+    frozen = size["frozen_bytes"]
+    if config.lora is not None and config.lora.base == "nf4":  # one layer is dequantized at a time
+        frozen += size["linear"] * (NF4 - compute.itemsize) + size["largest"] * compute.itemsize
+    state = _optimizer_bytes_per_weight(config)
     parts = {"weights": trained * FP32 + frozen, "gradients": trained * FP32, "optimizer state": trained * state}
     if config.average is not None:
         parts["average of the weights"] = trained * FP32
@@ -142,22 +150,38 @@ def estimate(
         parts["critic"] = parts["weights"] + parts["gradients"] + parts["optimizer state"]
     if hasattr(config, "rollout") and config.rollout.engine == "local":
         parts["KV cache"] = min(cache_size(config.rollout.cache_gb, CPU), _keys_and_values(config, source, compute))
-    highest = lambda kind: max(value for name, value in size.items() if name.startswith(f"{kind} in"))
-    parts["activations"] = highest("peak")
+    parts["activations"] = _highest_stage(size, "peak")
     if on_cpu:  # the allocator returns nothing to the system, so both kinds of blocks stay at their highest
-        parts["freed, not reused"] = highest("small") + highest("large") - parts["activations"]
+        parts["freed, not reused"] = (
+            _highest_stage(size, "small") + _highest_stage(size, "large") - parts["activations"]
+        )
     if program:
         parts["program"] = program
-    operations = (size["operations"] + compares * size["forward"]) / size["tokens"]
+    reference_operations = size["forward"] if compares else 0
+    operations = (size["operations"] + reference_operations) / size["tokens"]
     return MemoryEstimate(parts, operations, size["gathered"] * 2 * FP32)
 
 
+def _optimizer_bytes_per_weight(config: RunConfig) -> float:
+    if config.offload == "optimizer":
+        return 0.0
+    if config.optimizer == "adamw_8bit":
+        return EIGHT_BIT
+    return 2 * FP32
+
+
+def _highest_stage(size: dict[str, float], kind: str) -> float:
+    """Return the maximum over all stages of the "peak", "small" or "large" allocations."""
+    return max(value for name, value in size.items() if name.startswith(f"{kind} in"))
+
+
 def _only_read(source: ModelSource, compute: torch.dtype) -> float:
-    """Bytes of a model that does not learn, from two short ones."""
+    """Estimate the bytes of a frozen model by extrapolating from two shallow ones."""
     whole = read_config(_base(source).plain)
     layers = whole.get_text_config().num_hidden_layers
     sizes = []
-    for count in FEW if layers > FEW[1] else (layers, layers):
+    layer_counts = FEW if layers > FEW[1] else (layers, layers)
+    for count in layer_counts:
         model, linear = open_empty(
             with_layers(whole, count), reward=False, compute=compute, lora=None, recompute_activations=False
         )
@@ -166,7 +190,7 @@ def _only_read(source: ModelSource, compute: torch.dtype) -> float:
 
 
 def _keys_and_values(config: Any, source: ModelSource, compute: torch.dtype) -> float:
-    """Bytes of the keys and values of a whole rollout: each prompt once, and its responses."""
+    """Return the bytes of the KV cache of a whole rollout: each prompt once, and its responses."""
     model = read_config(_base(source).plain).get_text_config()
     heads = getattr(model, "num_key_value_heads", None) or model.num_attention_heads
     width = getattr(model, "head_dim", None) or model.hidden_size // model.num_attention_heads
@@ -176,7 +200,7 @@ def _keys_and_values(config: Any, source: ModelSource, compute: torch.dtype) -> 
 
 
 def _base(source: ModelSource) -> ModelSource:
-    """The model itself, if the source is an adapter."""
+    """Return the base model if the source is an adapter, otherwise the source itself."""
     while source.base is not None:
         source = source.base
     return source
@@ -185,7 +209,7 @@ def _base(source: ModelSource) -> ModelSource:
 def _measured(
     config: RunConfig, source: ModelSource, tokenized: Sequence[TokenizedRecord], compute: torch.dtype, on_cpu: bool
 ) -> dict[str, float]:
-    """Sizes of the whole model, from two short ones."""
+    """Estimate the sizes of the full model by extrapolating from two shallow ones."""
     whole = read_config(_base(source).plain)
     layers = whole.get_text_config().num_hidden_layers
     if layers <= FEW[1]:
@@ -197,7 +221,7 @@ def _measured(
 
 
 def with_layers(config: Any, layers: int) -> Any:
-    """The model's config with fewer layers; lists that have an entry for each layer are cut."""
+    """Return the model's config with fewer layers, truncating per-layer lists."""
     short = copy.deepcopy(config)
     text = short.get_text_config()
     before = text.num_hidden_layers
@@ -211,25 +235,28 @@ def with_layers(config: Any, layers: int) -> Any:
 def _one_microbatch(
     config: RunConfig, architecture: Any, tokenized: Sequence[TokenizedRecord], compute: torch.dtype, on_cpu: bool
 ) -> dict[str, float]:
-    loss, processes = find(config.use or "").loss, config.sequence_parallel
+    """Trace the forward and backward pass of one micro-batch, and return its sizes and FLOPs."""
+    loss = find(config.use or "").loss
+    processes = config.sequence_parallel
     batch = replace(collate(tokenized), sequence=SequenceGroup(processes) if processes > 1 else None)
-    mode, before, chunk = FakeTensorMode(allow_non_fake_inputs=True), COMPILED.stand_ins, logprobs.CHUNK_BYTES
-    if not on_cpu:  # tensors without data say that they are on the CPU
+    mode = FakeTensorMode(allow_non_fake_inputs=True)
+    saved_stand_ins = COMPILED.stand_ins
+    saved_chunk_bytes = logprobs.CHUNK_BYTES
+    if not on_cpu:  # fake tensors report the CPU as their device
         logprobs.CHUNK_BYTES = logprobs.GPU_CHUNK_BYTES
     COMPILED.stand_ins = {"attention": _attention}
     if on_cpu and wanted() and importlib.util.find_spec("numba"):
         COMPILED.stand_ins["token_logprobs"] = _token_logprobs
     try:
-        reward, recompute = loss is not None and loss.model == "reward", config.gradient_checkpointing
         model, linear = open_empty(
             architecture,
-            reward=reward,
+            reward=loss is not None and loss.model == "reward",
             compute=compute,
             lora=config.lora,
-            recompute_activations=recompute,
+            recompute_activations=config.gradient_checkpointing,
             frozen=config.frozen,
         )
-        model.backbone.proven = True  # tensors without data prove nothing about images
+        model.backbone.proven = True  # image handling cannot be verified with fake tensors
         with mode:
             _place_on_cpu(model)
             if on_cpu:
@@ -244,7 +271,8 @@ def _one_microbatch(
             forward = ledger.operations
             outputs.sum().backward()
     finally:
-        COMPILED.stand_ins, logprobs.CHUNK_BYTES = before, chunk
+        COMPILED.stand_ins = saved_stand_ins
+        logprobs.CHUNK_BYTES = saved_chunk_bytes
     return {
         "trained": sum(p.numel() for p in trained),
         "frozen_bytes": sum(p.nbytes for p in model.parameters() if not p.requires_grad),
@@ -260,27 +288,27 @@ def _one_microbatch(
 
 
 def _place_on_cpu(model: nn.Module) -> None:
-    """Replace tensors on the device `meta`, which has no autocast, by tensors without data that say they are on the CPU."""
+    """Replace tensors on the `meta` device, which has no autocast, by fake CPU tensors."""
     placed: dict[Tensor, Any] = {}
     for module in model.modules():
         for tensors in (module._parameters, module._buffers):
             for name, tensor in tensors.items():
-                if tensor is not None:
-                    if tensor not in placed:
-                        empty = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-                        placed[tensor] = (
-                            nn.Parameter(empty, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else empty
-                        )
-                    tensors[name] = placed[tensor]
+                if tensor is None:
+                    continue
+                if tensor not in placed:
+                    placed[tensor] = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+                    if isinstance(tensor, nn.Parameter):
+                        placed[tensor] = nn.Parameter(placed[tensor], tensor.requires_grad)
+                tensors[name] = placed[tensor]
 
 
 STAGES = ("forward and head", "last layer", "other layers", "embeddings")
-"""Where the peak can be. In each stage it grows with the number of layers, or is always the same; but for the other layers, whose peak is
-never above that of the last layer, with which the backward pass begins."""
+"""Stages in which the peak can occur. In each, memory is constant or grows with the number of layers. The exception is
+"other layers", whose peak never exceeds that of the last layer, where the backward pass begins."""
 
 
 def _name_stages(model: LanguageModel | RewardModel, ledger: Ledger) -> None:
-    """Tell the ledger when the backward pass reaches the next stage."""
+    """Register hooks that notify the tracker when the backward pass reaches the next stage."""
     layers = next(m for m in model.backbone.decoder.modules() if isinstance(m, nn.ModuleList))
 
     def when_reached(tensor: Any, stage: int) -> None:
@@ -294,7 +322,7 @@ def _name_stages(model: LanguageModel | RewardModel, ledger: Ledger) -> None:
 
 
 class Ledger(TorchDispatchMode):
-    """Counts operations and the bytes of all tensors that are made in the block and still exist, with their peaks: of all, small, large."""
+    """Counts FLOPs and the bytes of live tensors created in the block, with peaks for all, small and large tensors."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -304,14 +332,14 @@ class Ledger(TorchDispatchMode):
         self.sizes: dict[int, int] = {}
 
     def enter(self, stage: int) -> None:
-        """From now on the peak is that of this stage, if it is a later one."""
+        """Attribute further allocations to `stage`, if it is later than the current one."""
         self.stage = max(self.stage, stage)
-        self._note()
+        self._update_peaks()
 
-    def _note(self) -> None:
+    def _update_peaks(self) -> None:
         for kind, size in (("peak", self.now), ("small", self.now - self.large), ("large", self.large)):
-            at = STAGES[self.stage], kind
-            self.peaks[at] = max(self.peaks[at], size)
+            key = (STAGES[self.stage], kind)
+            self.peaks[key] = max(self.peaks[key], size)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -329,17 +357,19 @@ class Ledger(TorchDispatchMode):
         if key not in self.sizes:
             self.sizes[key] = storage.nbytes()
             self.now += storage.nbytes()
-            self.large += storage.nbytes() * (storage.nbytes() >= LARGE)
-            self._note()
+            if storage.nbytes() >= LARGE:
+                self.large += storage.nbytes()
+            self._update_peaks()
             weakref.finalize(storage, self._remove, key)
 
     def _remove(self, key: int) -> None:
         size = self.sizes.pop(key)
         self.now -= size
-        self.large -= size * (size >= LARGE)
+        if size >= LARGE:
+            self.large -= size
 
 
-# --- what the fast operations keep for the backward pass, without computing anything ---------------------------------------------
+# --- stubs that save the same tensors for backward as the fast kernels, without computing anything ---
 
 
 class _Attention(torch.autograd.Function):
@@ -353,8 +383,8 @@ class _Attention(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, ...]:
         grad = grad.transpose(0, 1).float().contiguous()
-        made = [torch.zeros_like(x) for x in ctx.saved_tensors[:3]]
-        return tuple(x.to(dtype).transpose(0, 1) for x, dtype in zip(made, ctx.dtypes, strict=True))
+        grads = [torch.zeros_like(x) for x in ctx.saved_tensors[:3]]
+        return tuple(x.to(dtype).transpose(0, 1) for x, dtype in zip(grads, ctx.dtypes, strict=True))
 
 
 def _attention(q: Tensor, k: Tensor, v: Tensor, *more: Any) -> Tensor:
@@ -374,4 +404,5 @@ class _LogProbs(torch.autograd.Function):
 
 
 def _token_logprobs(logits: Tensor, targets: Tensor, scale: float, with_entropy: bool) -> tuple[Tensor, ...]:
-    return (_LogProbs.apply(logits),) * (1 + with_entropy)
+    result = _LogProbs.apply(logits)
+    return (result, result) if with_entropy else (result,)

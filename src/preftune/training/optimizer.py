@@ -1,6 +1,6 @@
-"""AdamW, and how its state is kept: in fp32 or in 8 bits, in the GPU's or in the CPU's memory.
+"""Fused AdamW, with its state in fp32 or 8 bits, on the GPU or offloaded to the CPU.
 
-The state exists before the first step, so a run that has no memory for it ends at once.
+The state is allocated before the first step, so a run without memory for it fails immediately.
 """
 
 from __future__ import annotations
@@ -19,46 +19,49 @@ from preftune.runs.packages import import_package
 
 AVERAGES = ("exp_avg", "exp_avg_sq")
 BLOCK = 256
-"""Numbers in 8 bits that share a scale."""
+"""Number of 8-bit values that share a scale."""
 ALIGNED = 64
-"""Bytes: each tensor in the CPU's memory begins at a multiple of it."""
+"""Alignment of offloaded tensors, in bytes."""
 LEAST_PACKED = 4096
-"""Smaller parameters keep a state in fp32 (2110.02861)."""
+"""Parameters with fewer elements keep their state in fp32 (2110.02861)."""
 
 
 class HostMemory:
-    """Memory of the CPU for tensors of about `total` bytes. For a GPU it is pinned, which makes copies several times as fast.
+    """A pool of CPU memory for tensors of about `total` bytes. Pinning makes GPU transfers several times faster.
 
-    PyTorch rounds each pinned block up to a power of two, up to twice what is needed. So tensors are cut out of blocks of such sizes.
+    PyTorch rounds each pinned allocation up to a power of two, which can double it. So tensors are carved out of blocks
+    of such sizes.
     """
 
     def __init__(self, total: int, *, pinned: bool) -> None:
-        self.block, self.pinned = 1 << (total // 16).bit_length(), pinned
+        self.block = 1 << (total // 16).bit_length()
+        self.pinned = pinned
         self.free: list[Tensor] = []
-        """What is left of each block."""
+        """The unused remainder of each block."""
 
     def zeros(self, shape: torch.Size, dtype: torch.dtype) -> Tensor:
-        """A new tensor."""
+        """Allocate a zero-filled tensor from the pool."""
         size = shape.numel() * dtype.itemsize
-        taken = -(-size // ALIGNED) * ALIGNED
-        place = next((i for i, left in enumerate(self.free) if len(left) >= taken), len(self.free))
-        if place == len(self.free):
-            self.free.append(
-                torch.empty(max(self.block, 1 << (taken - 1).bit_length()), dtype=torch.uint8, pin_memory=self.pinned)
-            )
-        own, self.free[place] = self.free[place][:size], self.free[place][taken:]
-        return own.view(dtype).view(shape).zero_()
+        aligned_size = -(-size // ALIGNED) * ALIGNED
+        index = next((i for i, left in enumerate(self.free) if len(left) >= aligned_size), len(self.free))
+        if index == len(self.free):
+            block_size = max(self.block, 1 << (aligned_size - 1).bit_length())
+            self.free.append(torch.empty(block_size, dtype=torch.uint8, pin_memory=self.pinned))
+        block = self.free[index]
+        self.free[index] = block[aligned_size:]
+        return block[:size].view(dtype).view(shape).zero_()
 
 
 class SmallAdamW(torch.optim.AdamW):
-    """AdamW whose state is packed in 8 bits (2110.02861), by bitsandbytes, or in the CPU's memory.
+    """AdamW whose state is quantized to 8 bits by bitsandbytes (2110.02861), or offloaded to the CPU.
 
-    A step unpacks the state of one parameter at a time. With a state in fp32 the results are those of plain AdamW.
+    A step dequantizes the state of one parameter at a time. With fp32 state, the results equal those of plain AdamW.
     """
 
     def __init__(self, groups: Any, *, packed: bool, offload: bool, **options: Any) -> None:
         super().__init__(groups, **options)
-        self.offload, self.maps = offload, {}
+        self.offload = offload
+        self.maps = {}
         if packed:
             self.functions = import_package("bitsandbytes.functional", "optimizer")
             device = self.param_groups[0]["params"][0].device
@@ -71,16 +74,19 @@ class SmallAdamW(torch.optim.AdamW):
             self.host = HostMemory(total, pinned=any(parameter.is_cuda for parameter in parameters))
 
     def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
-        """The state of a parameter before its first step."""
-        new = lambda shape, dtype: (
-            self.host.zeros(shape, dtype) if self.offload else torch.zeros(shape, dtype=dtype, device=parameter.device)
-        )
+        """Allocate the initial state of a parameter."""
+
+        def zeros(shape: torch.Size, dtype: torch.dtype) -> Tensor:
+            if self.offload:
+                return self.host.zeros(shape, dtype)
+            return torch.zeros(shape, dtype=dtype, device=parameter.device)
+
         state = {"step": torch.zeros((), device=parameter.device)}
         for key in AVERAGES:
             packed = bool(self.maps) and parameter.numel() >= LEAST_PACKED
-            state[key] = new(parameter.shape, torch.uint8 if packed else parameter.dtype)
+            state[key] = zeros(parameter.shape, torch.uint8 if packed else parameter.dtype)
             if packed:
-                state[f"{key}_scale"] = new(torch.Size([-(-parameter.numel() // BLOCK)]), torch.float32)
+                state[f"{key}_scale"] = zeros(torch.Size([-(-parameter.numel() // BLOCK)]), torch.float32)
         return state
 
     @torch.no_grad()
@@ -91,7 +97,7 @@ class SmallAdamW(torch.optim.AdamW):
                 if parameter.grad is None:
                     continue
                 state = self.state[parameter]
-                averages = [self._unpacked(state, key, parameter.device) for key in AVERAGES]
+                averages = [self._load_moment(state, key, parameter.device) for key in AVERAGES]
                 adamw(
                     [parameter],
                     [parameter.grad],
@@ -109,22 +115,22 @@ class SmallAdamW(torch.optim.AdamW):
                     eps=group["eps"],
                 )
                 for key, average in zip(AVERAGES, averages, strict=True):
-                    self._keep(state, key, average)
-        if self.offload:  # one wait for all copies to the CPU's memory, before anybody reads them
+                    self._store_moment(state, key, average)
+        if self.offload:  # synchronize once, so that all copies to the CPU are complete before they are read
             next(iter(self.state.values()))["step"].item()
 
-    def _unpacked(self, state: dict[str, Tensor], key: str, device: torch.device) -> Tensor:
-        near = state[key].to(device, non_blocking=True)
+    def _load_moment(self, state: dict[str, Tensor], key: str, device: torch.device) -> Tensor:
+        stored = state[key].to(device, non_blocking=True)
         if f"{key}_scale" not in state:
-            return near
+            return stored
         scale = state[f"{key}_scale"].to(device, non_blocking=True)
-        average: Tensor = self.functions.dequantize_blockwise(near, absmax=scale, code=self.maps[key], blocksize=BLOCK)
-        return average
+        moment: Tensor = self.functions.dequantize_blockwise(stored, absmax=scale, code=self.maps[key], blocksize=BLOCK)
+        return moment
 
-    def _keep(self, state: dict[str, Tensor], key: str, average: Tensor) -> None:
+    def _store_moment(self, state: dict[str, Tensor], key: str, average: Tensor) -> None:
         if f"{key}_scale" in state:
-            average, how = self.functions.quantize_blockwise(average, code=self.maps[key], blocksize=BLOCK)
-            state[f"{key}_scale"].copy_(how.absmax, non_blocking=True)
+            average, quant_state = self.functions.quantize_blockwise(average, code=self.maps[key], blocksize=BLOCK)
+            state[f"{key}_scale"].copy_(quant_state.absmax, non_blocking=True)
         if average is not state[key]:
             state[key].copy_(average, non_blocking=True)
 
@@ -139,9 +145,10 @@ def make_optimizer(
     packed: bool = False,
     offload: bool = False,
 ) -> torch.optim.AdamW:
-    """Fused AdamW with weight decay on matrices only, and its state. `lr_scale(name)` multiplies the learning rate of a parameter.
+    """Create fused AdamW with weight decay on matrices only, and allocate its state.
 
-    Its state is `packed` in 8 bits if asked, and in the CPU's memory with `offload`. Raises UserError for `offload` without a GPU.
+    `lr_scale(name)` is a parameter's learning rate multiplier. `packed` quantizes the state to 8 bits, and `offload`
+    keeps it in CPU memory. Raises UserError for `offload` without a GPU.
     """
     if offload and all(parameter.device.type == "cpu" for parameter in parameters.values()):
         raise UserError(
@@ -156,12 +163,14 @@ def make_optimizer(
         )
     groups: dict[tuple[float, float], dict[str, Any]] = {}
     for name, parameter in parameters.items():
-        decay, scale = weight_decay if parameter.ndim >= 2 else 0.0, lr_scale(name)
-        matrix = float(parameter.ndim >= 2)
-        groups.setdefault((scale, -matrix), {"params": [], "weight_decay": decay, "lr_scale": scale})["params"].append(
-            parameter
-        )
-    ordered, options = [groups[key] for key in sorted(groups)], {"lr": 0.0, "betas": betas, "eps": eps, "fused": True}
+        is_matrix = parameter.ndim >= 2
+        decay = weight_decay if is_matrix else 0.0
+        scale = lr_scale(name)
+        order = (scale, not is_matrix)
+        group = groups.setdefault(order, {"params": [], "weight_decay": decay, "lr_scale": scale})
+        group["params"].append(parameter)
+    ordered = [groups[key] for key in sorted(groups)]
+    options = {"lr": 0.0, "betas": betas, "eps": eps, "fused": True}
     if packed or offload:
         small = SmallAdamW(ordered, packed=packed, offload=offload, **options)
         small.state.update({parameter: small.new_state(parameter) for parameter in parameters.values()})
@@ -176,7 +185,7 @@ def make_optimizer(
 def optimizer_for(
     config: RunConfig, parameters: dict[str, Tensor], lr_scale: Callable[[str], float]
 ) -> torch.optim.AdamW:
-    """The optimizer that a run's settings ask for."""
+    """Create the optimizer that the config specifies."""
     return make_optimizer(
         parameters,
         weight_decay=config.weight_decay,
@@ -189,17 +198,19 @@ def optimizer_for(
 
 
 def state_tensors(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The optimizer's state, named `parameter/key`."""
-    return {
-        f"{name}/{key}": value for name, p in parameters.items() for key, value in sorted(optimizer.state[p].items())
-    }
+    """Return the optimizer's state tensors, keyed by `parameter/key`."""
+    tensors = {}
+    for name, parameter in parameters.items():
+        for key, value in sorted(optimizer.state[parameter].items()):
+            tensors[f"{name}/{key}"] = value
+    return tensors
 
 
 @torch.no_grad()
 def restore_state(
     optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor], saved: Mapping[str, Tensor]
 ) -> None:
-    """Load what `state_tensors` returned. A parameter without a saved state starts anew."""
+    """Load what `get_optimizer_state` returned. The state of a parameter that is missing there is reset to zero."""
     for name, tensor in state_tensors(optimizer, parameters).items():
         if name in saved:
             tensor.copy_(saved[name])

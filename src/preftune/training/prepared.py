@@ -1,4 +1,4 @@
-"""Prepare a run of any method, then check or train it."""
+"""Entry points of training: prepare a run of any method, then check or train it."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from preftune.training.check import Line, show
 
 
 class PreparedRun(ABC):
-    """A run whose config, data and judges were checked. Each way to train has its own; `Method.prepare` names it."""
+    """A run whose config, data and judges are validated. Each kind of training subclasses it; see `Method.prepare`."""
 
     can_grow: ClassVar[bool] = False
-    """Whether a run may be continued with more `epochs` or `max_steps` than it had."""
+    """Whether a run may be resumed with more `epochs` or `max_steps`."""
     notices: Sequence[str] = ()
-    """Lines for the user."""
+    """Notices to print for the user."""
     example: Text | None = None
     """A record or a prompt as the model reads it."""
     hashes: Mapping[str, str]
@@ -44,24 +44,24 @@ class PreparedRun(ABC):
     read_as: Mapping[str, Any] = {}
     """How each file was read, with a hash of its records."""
     counts_tokens: ClassVar[bool] = False
-    """Whether it compares the tokens of its steps with those that it recorded."""
+    """Whether the run verifies its records on resume by comparing token counts."""
     judgements: Mapping[str, str] | None = None
-    """Those of people in the data, by feedback project."""
+    """The human annotations in the data, by feedback project."""
     model_hash: str
     learns_from: Sequence[Example] = ()
-    """The records to train on, as they were read."""
+    """The training records before tokenization."""
 
     @abstractmethod
     def check(self) -> Iterator[Line]:
-        """What must hold before the first step, in the order in which the run depends on it."""
+        """Yield the results of the preflight checks, in dependency order."""
 
     @abstractmethod
     def train(self, job: Job) -> None:
-        """Train to the end, from where the run in the job's folder is. Raises Stopped after a signal."""
+        """Train to the end, resuming the run in the job's folder if there is one. Raises Stopped after a signal."""
 
 
 def prepare(name: str, config: RunConfig, world: Processes) -> PreparedRun:
-    """Read the data and load what the run needs. Raises UserError for every mistake that can be found now."""
+    """Read the data and load what the run needs. Raises UserError for every error detectable before training."""
     method = configured(name, lambda key: getattr(config, key, None))
     kind = resolve_name(method.prepare) if isinstance(method.prepare, str) else method.prepare
     run: PreparedRun = kind(method, config, world)
@@ -69,7 +69,7 @@ def prepare(name: str, config: RunConfig, world: Processes) -> PreparedRun:
 
 
 def train(name: str, config: RunConfig, console: Console) -> None:
-    """Train to the end, or raise Stopped after a signal; the same call continues from there."""
+    """Train to the end, or raise Stopped after a signal. Repeating the call resumes the run."""
     config = as_begun(config, console)
     with Job(config, console) as job:
         run = prepare(name, config, job.world)
@@ -93,14 +93,14 @@ def train(name: str, config: RunConfig, console: Console) -> None:
 
 
 def own_code(name: str, config: RunConfig) -> dict[str, str]:
-    """Hashes of the files with the user's own method and functions: what a run must find when it goes on."""
-    words = (name, *(getattr(config, key, None) for key in OWN_FUNCTIONS))
-    return {word: file_hash(word) for word in words if word and is_code(word)}
+    """Return the hashes of the files with a custom method or custom functions, which must not change on resume."""
+    specs = (name, *(getattr(config, key, None) for key in OWN_FUNCTIONS))
+    return {spec: file_hash(spec) for spec in specs if spec and is_code(spec)}
 
 
 def check(name: str, config: RunConfig, console: Console) -> bool:
-    """`preftune check`: print a line for everything that must hold; True if all of it does."""
-    alone = "WORLD_SIZE" not in os.environ  # then it looks at what one process could do
+    """Run `preftune check`: print the result of every preflight check, and return whether all passed."""
+    alone = "WORLD_SIZE" not in os.environ  # then only what a single process can do is checked
     world = Processes.join(config.device, 1 if alone else config.sequence_parallel)
     if config.threads:
         torch.set_num_threads(config.threads)
@@ -122,24 +122,20 @@ def _introduce(name: str, config: RunConfig, run: PreparedRun, world: Processes,
 
 
 def without_effect(method: Method, config: RunConfig) -> list[str]:
-    """A line for each reason why settings have no effect in this run."""
+    """Return a warning for each group of settings that has no effect in this run."""
     lines = []
     for section, prefix, names, why in _rules(method, config):
-        if changed := [f"`{prefix}{name}`" for name in names if section.changed(name)]:
-            lines.append(
-                plural(
-                    "{names} has no effect {why}.",
-                    "{names} have no effect {why}.",
-                    ", ".join(changed),
-                    t(why),
-                    n=len(changed),
-                )
-            )
+        changed = [f"`{prefix}{name}`" for name in names if section.changed(name)]
+        if not changed:
+            continue
+        joined = ", ".join(changed)
+        line = plural("{names} has no effect {why}.", "{names} have no effect {why}.", joined, t(why), n=len(changed))
+        lines.append(line)
     return lines
 
 
 def _rules(method: Method, config: RunConfig) -> Iterator[tuple[Section, str, Sequence[str], str]]:
-    """Sections with the beginning of their keys, names of settings, and why these have no effect."""
+    """Yield (config section, key prefix, setting names, reason) for the settings that this run ignores."""
     evaluates = config.eval_data is not None or config.eval_fraction > 0
     if not config.report_to:
         yield config, "", ("run_name", "project"), "without `report_to`"

@@ -1,7 +1,7 @@
-"""A run of DPO, SFT or any other method on given records, from top to bottom: read and tokenise, step, evaluate, save.
+"""Offline training (SFT, DPO, reward modeling and others) on fixed records: tokenize, step, evaluate, save.
 
-`set_up` reads the data and opens the models. `Loop.run` takes one step after the other from `RecordSteps`, and writes checkpoints.
-`Learner.step` computes the method's loss, its gradient, and the new weights.
+`set_up_run` reads the data and loads the models. `Loop.run` takes steps from `RecordSteps` and writes checkpoints.
+`Learner.step` computes the method's loss and gradient, and updates the weights.
 """
 
 from __future__ import annotations
@@ -42,43 +42,45 @@ from preftune.training.setup import Setup, other_inputs, set_up
 from preftune.training.sharding import in_one_piece, is_sharded
 
 LOST = 0.02
-"""Where more of the data is too long for `max_length`, a line of its own says so."""
+"""Warn if a larger share of the data is too long for `max_length`."""
 
 
 class RecordRun(PreparedRun):
-    """Training on given records."""
+    """An offline run: training on fixed records."""
 
     can_grow = counts_tokens = True
 
     def __init__(self, method: Method, config: RunConfig, world: Processes) -> None:
         self.setup = setup = set_up(method, config, world)
-        self.notices, self.model_hash = setup.notices, setup.model_hash
+        self.notices = setup.notices
+        self.model_hash = setup.model_hash
         self.example = as_read(setup.tokenizer, setup.train.tokenized[0])
-        self.hashes = {
-            **setup.train.hashes,
-            **(setup.held_out.hashes if setup.held_out else {}),
-            **other_inputs(config),
-        }
-        self.hashes |= files_hash(
-            record.images for data in filter(None, (setup.train, setup.held_out)) for record in data.tokenized
-        )
-        self.read_as = {**setup.train.read_as, **(setup.held_out.read_as if setup.held_out else {})}
-        self.judgements, self.learns_from = judgements_of(setup.train.examples), setup.learns_from
-        if (
-            (config.best_metric or config.early_stopping) and setup.held_out and not config.callbacks
-        ):  # these may add metrics
-            few = sorted(setup.held_out.tokenized, key=lambda record: record.tokens)[
-                : max(4, setup.loss.min_prompts_per_step)
-            ]
-            require_metric(config, [*setup.learner.evaluate(few), "accuracy_low", "accuracy_high", "records"])
+        datasets = [data for data in (setup.train, setup.held_out) if data]
+        hashes: dict[str, str] = {}
+        read_as: dict[str, Any] = {}
+        for data in datasets:
+            hashes.update(data.hashes)
+            read_as.update(data.read_as)
+        hashes |= other_inputs(config)
+        hashes |= files_hash(record.images for data in datasets for record in data.tokenized)
+        self.hashes = hashes
+        self.read_as = read_as
+        self.judgements = judgements_of(setup.train.examples)
+        self.learns_from = setup.learns_from
+        tracks_metric = config.best_metric or config.early_stopping
+        if tracks_metric and setup.held_out and not config.callbacks:  # callbacks may add metrics
+            by_length = sorted(setup.held_out.tokenized, key=lambda record: record.tokens)
+            shortest = by_length[: max(4, setup.loss.min_prompts_per_step)]
+            require_metric(config, [*setup.learner.evaluate(shortest), "accuracy_low", "accuracy_high", "records"])
 
     def check(self) -> Iterator[Line]:
-        """All checks, on all records."""
+        """Run all checks on all records."""
         return checks(self.setup, everything=True)
 
     def train(self, job: Job) -> None:
-        """The training loop, after the quick checks of a run that begins."""
-        setup, say = self.setup, partial(job.console.print, soft_wrap=True)
+        """Run the training loop, preceded by the quick checks unless the run is resumed."""
+        setup = self.setup
+        say = partial(job.console.print, soft_wrap=True)
         say(setup.train.sentence())
         for line in too_long(setup.train, setup.config.max_length):
             say(line, style="yellow")
@@ -88,13 +90,13 @@ class RecordRun(PreparedRun):
             cache_reference(setup, job.output / "cache", job.console)
         if setup.config.frozen:
             cache_features(setup, job.output / "cache", job.console)
-        held_out, held_out_records = (setup.held_out.examples, setup.held_out.tokenized) if setup.held_out else ((), ())
+        held_out = setup.held_out.examples if setup.held_out else ()
+        held_out_records = setup.held_out.tokenized if setup.held_out else ()
         prompts = {example.id: formats.prompt_key(example) for example in held_out}
         save = partial(save_final, setup, job.console)
         responses = ShownResponses(job, setup.learner.model, setup.tokenizer, held_out, setup.train.examples)
-        compares = (
-            setup.loss.best_metric[0] == "accuracy" and not setup.config.frozen
-        )  # a head alone learns little in one epoch
+        # A head on a frozen model learns too little in one epoch for the comparison of its halves.
+        compares = setup.loss.best_metric[0] == "accuracy" and not setup.config.frozen
         steps = RecordSteps(
             job, setup.learner, setup.train.tokenized, held_out_records, prompts, save, compares=compares
         )
@@ -111,7 +113,7 @@ class RecordRun(PreparedRun):
 
 
 class RecordSteps:
-    """Steps on records, in an order that is shuffled anew in every epoch."""
+    """The step source of offline training. Records are reshuffled in every epoch."""
 
     early_stop = None
     rollback_before = None
@@ -127,27 +129,37 @@ class RecordSteps:
         *,
         compares: bool = False,
     ) -> None:
-        """`prompts` names the prompt of each record in `held_out`, by the record's id.
+        """`prompts` maps the id of each record in `held_out` to its prompt key.
 
-        Where a method `compares` responses, evaluations after half of the first epoch and at its end say whether it still improves.
+        If the method `compares` responses, extra evaluations at the middle and the end of the first epoch show whether
+        the model is still improving.
         """
-        self.job, self.learner, self.config = job, learner, job.config
-        self.records, self.held_out, self.prompts, self.save_model = records, held_out, prompts, save_model
+        self.job = job
+        self.learner = learner
+        self.config = job.config
+        self.records = records
+        self.held_out = held_out
+        self.prompts = prompts
+        self.save_model = save_model
         self.cursor = Cursor()
         total = steps_per_epoch(len(records), self.config.prompts_per_step) * self.config.epochs
         self.total = min(total, self.config.max_steps or total)
         epoch = min(total // self.config.epochs, self.total)
-        self.halves: tuple[int, ...] = (epoch // 2, epoch) if compares and held_out and epoch > 1 else ()
+        self.halves: tuple[int, ...] = ()
+        """The steps at the middle and the end of the first epoch, if they are compared."""
+        if compares and held_out and epoch > 1:
+            self.halves = (epoch // 2, epoch)
         self.evaluated = -1
-        """The step of the newest evaluation."""
+        """The step of the latest evaluation."""
         self.at_half: Mapping[str, float] = {}
-        """What the model had right of each held-out record halfway through the first epoch."""
+        """The accuracy on each held-out record halfway through the first epoch."""
         self.gain: Mapping[str, float] = {}
-        """What the second half of that epoch added."""
+        """The gain in accuracy over the second half of that epoch."""
 
     def steps(self, done: int) -> Iterator[tuple[int, Step]]:
-        """The steps after the first `done`; one with a non-finite loss counts too, and its records are not repeated."""
-        records, config = self.records, self.config
+        """Take the steps after the first `done`. A step with a non-finite loss counts, and is not repeated."""
+        records = self.records
+        config = self.config
         batches = steps(len(records), config.prompts_per_step, config.epochs, config.seed, self.cursor)
         for index, (chosen, cursor) in zip(range(done, self.total), batches, strict=False):
             if index in self.halves and index != self.evaluated:
@@ -157,18 +169,21 @@ class RecordSteps:
             yield index + 1, step
 
     def evaluate(self, done: int) -> dict[str, float | None]:
-        """The method's loss and metrics on the held-out records."""
+        """Compute the method's loss and metrics on the held-out records."""
         if not self.held_out:
             return {}
-        with meter(self.job.console, t("evaluation at step {step}", done), len(self.held_out)) as shown:
+        with meter(self.job.console, t("evaluation at step {step}", done), len(self.held_out)) as progress_bar:
             self.learner.right = {} if done in self.halves else None
-            metrics = self.learner.evaluate(self.held_out, shown.at, lambda: self.job.should_stop("evaluation"))
+            metrics = self.learner.evaluate(self.held_out, progress_bar.at, lambda: self.job.should_stop("evaluation"))
         self.evaluated = done
-        if (right := self.learner.right) and done == self.halves[0]:
-            self.at_half, self.gain = right, {}
-        elif right:
-            self.gain = second_half_gain(self.at_half, right, self.prompts)
-        if self.job.world.first and (shares := self.learner.loss_shares):
+        accuracies = self.learner.right
+        if accuracies and done == self.halves[0]:
+            self.at_half = accuracies
+            self.gain = {}
+        elif accuracies:
+            self.gain = second_half_gain(self.at_half, accuracies, self.prompts)
+        shares = self.learner.loss_shares
+        if self.job.world.first and shares:
             by_prompt: dict[str, float] = {}
             for record, share in shares.items():
                 by_prompt[self.prompts[record]] = by_prompt.get(self.prompts[record], 0.0) + share
@@ -176,40 +191,39 @@ class RecordSteps:
         return {**metrics, **self._accuracy_interval(metrics), **self.gain, "records": len(self.held_out)}
 
     def _accuracy_interval(self, metrics: Mapping[str, float]) -> dict[str, float]:
-        """Wilson's 95% interval of the accuracy, over as many independent values as there are different prompts.
+        """Return the 95% Wilson interval of the accuracy, treating each distinct prompt as one observation.
 
-        It is rather too wide where a prompt has several pairs, since their mean varies less than one pair.
+        It is conservative if a prompt has several pairs, since their mean varies less than a single pair.
         """
         if not math.isfinite(metrics.get("accuracy", math.nan)):
             return {}
         from preftune.statistics import proportion_ci  # slow to import, and many runs need it only at their end
 
         prompts = min(round(metrics["compared"]), len(set(self.prompts.values())))
-        interval = proportion_ci(
-            min(metrics["accuracy"], 1.0) * prompts, prompts
-        )  # a sum of shares can exceed 1 by rounding
+        accuracy = min(metrics["accuracy"], 1.0)  # a sum of shares can exceed 1 by rounding
+        interval = proportion_ci(accuracy * prompts, prompts)
         return {"accuracy_low": interval.low, "accuracy_high": interval.high}
 
     def state(self) -> dict[str, Any]:
-        """How far the records are read."""
+        """Return the position in the data, and the measurements of the first epoch."""
         return {**asdict(self.cursor), "at_half": self.at_half, "gain": self.gain}
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Go back to where `state` was."""
-        self.at_half, self.gain = state.get("at_half", {}), state.get("gain", {})  # earlier releases had neither
+        """Load a state that `state` returned."""
+        # Checkpoints of earlier releases have neither of these keys.
+        self.at_half = state.get("at_half", {})
+        self.gain = state.get("gain", {})
         self.cursor = Cursor(**{name: state[name] for name in asdict(self.cursor)})
 
 
 def save_final(setup: Setup, console: Console, output: Path) -> None:
-    """Write the model, after a reward model's scores are put on the scale that `method.normalise` asks for."""
-    model, config = setup.learner.model, setup.config
+    """Write the final model. A reward model's scores are first normalized as `method.normalise` specifies."""
+    model = setup.learner.model
+    config = setup.config
     scale = getattr(config.method, "normalise", "none")
     if isinstance(model, RewardModel) and scale != "none":
-        tokenized, name = (
-            (setup.held_out.tokenized, "held-out records")
-            if setup.held_out
-            else (setup.train.tokenized, "training records")
-        )
+        tokenized = (setup.held_out or setup.train).tokenized
+        name = "held-out records" if setup.held_out else "training records"
         fit_normaliser(model, tokenized, scale, budget=config.tokens_per_microbatch, name=name)
         scoring = model.scoring
         line = "Scores of {data} had mean {mean:.4f} and deviation {std:.4f}: they now have 0 and 1."
@@ -224,26 +238,34 @@ def save_final(setup: Setup, console: Console, output: Path) -> None:
 
 
 def too_long(data: formats.Dataset, max_length: int) -> Iterator[str]:
-    """A line where more than `LOST` of the records or responses are not learned whole, because they are too long."""
+    """Yield warnings if `max_length` drops or truncates more than `MAX_LOST_SHARE` of the records or responses."""
     dropped = data.dropped_by_reason().get("prompt_too_long", 0)
     if dropped > LOST * data.rows:
         text = "{n} of {all} records are not trained on: their prompts alone fill max_length={most}. Raise it."
         yield t(text, dropped, data.rows, max_length)
-    responses = sum(len(one.responses) for one in data.tokenized)
+    responses = sum(len(record.responses) for record in data.tokenized)
     if data.truncated > LOST * responses:
-        text = "{n} of {all} responses are learned without their end: they are longer than max_length={most} allows. Raise it."
+        text = (
+            "{n} of {all} responses are learned without their end: they are longer than max_length={most} allows. "
+            "Raise it."
+        )
         yield t(text, data.truncated, responses, max_length)
 
 
 def _summary(setup: Setup, total: int) -> str:
-    """What is about to happen."""
-    config, tokenized = setup.config, setup.train.tokenized
-    processes = t(" over {n} processes", setup.world.size) if setup.world.size > 1 else ""
-    processes += t(", each with a part of the model") if is_sharded(setup.learner.model) else ""
+    """Return the summary that is printed before training."""
+    config = setup.config
+    tokenized = setup.train.tokenized
+    processes = ""
+    if setup.world.size > 1:
+        processes = t(" over {n} processes", setup.world.size)
+    if is_sharded(setup.learner.model):
+        processes += t(", each with a part of the model")
     weights = sum(p.numel() for p in setup.learner.parameters.values())
     return t(
-        "{title} of {model}: {steps} steps of {prompts} prompts{processes}, at most {most} tokens through the model at once, on {records} "
-        "records ({tokens:,} tokens, {learned:,} of them in responses); {weights:.1f}M weights train, {type} on {device}.",
+        "{title} of {model}: {steps} steps of {prompts} prompts{processes}, "
+        "at most {most} tokens through the model at once, on {records} records ({tokens:,} tokens, "
+        "{learned:,} of them in responses); {weights:.1f}M weights train, {type} on {device}.",
         t(setup.method.title),
         setup.source.name,
         total,
@@ -251,8 +273,8 @@ def _summary(setup: Setup, total: int) -> str:
         processes,
         config.tokens_per_microbatch,
         len(tokenized),
-        sum(one.tokens for one in tokenized),
-        sum(one.response_tokens for one in tokenized),
+        sum(record.tokens for record in tokenized),
+        sum(record.response_tokens for record in tokenized),
         weights / 1e6,
         str(setup.compute).removeprefix("torch."),
         setup.world.device.type,

@@ -1,4 +1,4 @@
-"""Log-probabilities under the reference model: a second model, the policy without its adapter, a cache, or a moving average."""
+"""The reference model (a frozen copy, the policy without its LoRA adapter, or TR-DPO's), and the weight EMA."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ Reference = Callable[[Batch], Tensor]
 
 @dataclass(frozen=True)
 class LiveReference:
-    """A reference that runs `model` on every batch; `without` switches the adapter off if this is the policy itself."""
+    """A reference that runs `model` on every batch. `without` disables the adapter if `model` is the policy itself."""
 
     model: LanguageModel
     without: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def __call__(self, batch: Batch) -> Tensor:
-        """[M] log-probabilities of the batch's response tokens."""
+        """Return the [M] log-probabilities of the batch's response tokens."""
         return self.apply(LanguageModel.__call__, batch)
 
     @torch.no_grad()
     def apply(self, function: Callable[[LanguageModel, Batch], T], batch: Batch) -> T:
-        """What `function` computes with the reference model."""
+        """Call `function` with the reference model and the batch, without gradient."""
         with self.without():
             return function(self.model, batch)
 
@@ -44,20 +44,21 @@ class LiveReference:
 def make_reference(
     config: RunConfig, policy: LanguageModel, parameters: Mapping[str, Tensor], world: Processes
 ) -> LiveReference | MovingReference:
-    """The reference that a run's settings ask for; `parameters` are what trains of the policy.
+    """Create the reference that the config specifies. `parameters` are the policy's trainable parameters.
 
-    One that follows the policy, or the policy without its adapter, or the named model, or a second copy of the starting model.
+    It is a moving reference, the policy without its adapter, the named model, or a second copy of the starting model.
     """
     if config.reference_sync is not None:
         return MovingReference(policy, parameters, config.reference_sync.every, config.reference_sync.mix)
     backbone = policy.backbone
     if config.reference is None and backbone.adapter is not None:
         return LiveReference(policy, backbone.adapter.off)
-    open_reference = lambda device: open_policy(
-        config.reference or config.model, compute=backbone.compute, device=device, frozen=True
-    )
+
+    def open_reference(device: torch.device) -> LanguageModel:
+        return open_policy(config.reference or config.model, compute=backbone.compute, device=device, frozen=True)
+
     reference = open_everywhere(open_reference, world, "full" if is_sharded(policy) else "none")
-    if backbone.proven and type(reference.hf) is type(policy.hf):  # it reads images in the same way
+    if backbone.proven and type(reference.hf) is type(policy.hf):  # the same architecture handles images the same way
         reference.backbone.use_packed(backbone.packed)
         reference.backbone.proven = True
     return LiveReference(reference)
@@ -66,24 +67,27 @@ def make_reference(
 class MovingReference:
     """A reference that is moved towards the policy every `every` steps (TR-DPO, 2404.09656).
 
-    It shares the policy's module and holds its own copy of the trained weights only.
+    It shares the policy's module and keeps a separate copy of the trainable weights only.
     """
 
     def __init__(self, model: LanguageModel, parameters: Mapping[str, Tensor], every: int, mix: float) -> None:
-        self.model, self.policy, self.every, self.mix = model, dict(parameters), every, mix
+        self.model = model
+        self.policy = dict(parameters)
+        self.every = every
+        self.mix = mix
         self.tensors = {name: parameter.detach().clone() for name, parameter in parameters.items()}
 
     def __call__(self, batch: Batch) -> Tensor:
-        """[M] log-probabilities under the present weights of the reference, without dropout."""
+        """Return the [M] log-probabilities under the current reference weights, without dropout."""
         return self.apply(LanguageModel.__call__, batch)
 
     @torch.no_grad()
     def apply(self, function: Callable[[LanguageModel, Batch], T], batch: Batch) -> T:
-        """What `function` computes with the present weights of the reference, without dropout."""
+        """Call `function` with the current reference weights, without dropout or gradient."""
         training = self.model.training
         self.model.eval()
         try:
-            if is_sharded(self.model):  # functional_call cannot replace a part of a weight
+            if is_sharded(self.model):  # functional_call cannot replace sharded weights
                 with exchanged(self.model, self.policy, self.tensors):
                     return function(self.model, batch)
             weights = {f"model.{name}": tensor for name, tensor in self.tensors.items()}
@@ -94,28 +98,33 @@ class MovingReference:
 
     @torch.no_grad()
     def follow(self, before: int, done: int) -> None:
-        """reference <- mix * policy + (1 - mix) * reference if a multiple of `every` lies after step `before`, up to step `done`."""
+        """Set reference <- mix * policy + (1 - mix) * reference if a multiple of `every` is in (before, done]."""
         if done // self.every > before // self.every:
             for name, tensor in self.tensors.items():
                 local(tensor).lerp_(local(self.policy[name]), self.mix)
 
 
 class _Applied(nn.Module):
-    """A function of a model, as a module whose weights can be replaced."""
+    """Wraps a function of a model as a module, so that `functional_call` can replace the weights."""
 
     def __init__(self, model: LanguageModel, function: Callable[[LanguageModel, Batch], Any]) -> None:
         super().__init__()
-        self.model, self.function = model, function
+        self.model = model
+        self.function = function
 
     def forward(self, batch: Batch) -> Any:
         return self.function(self.model, batch)
 
 
 class RunningAverage:
-    """A running average of weights: average <- decay * average + (1 - decay) * weights after every step (InstructGPT's EMA, 2203.02155)."""
+    """Exponential moving average (EMA) of the weights, as in InstructGPT (2203.02155).
+
+    After every step, average <- decay * average + (1 - decay) * weights.
+    """
 
     def __init__(self, parameters: Mapping[str, Tensor], decay: float) -> None:
-        self.parameters, self.decay = parameters, decay
+        self.parameters = parameters
+        self.decay = decay
         self.tensors = {name: parameter.detach().clone() for name, parameter in parameters.items()}
 
     @torch.no_grad()

@@ -1,4 +1,4 @@
-"""What the model answers to a few prompts before, during and after training, in `responses.json` for the report."""
+"""Example generations before, during and after training, written to `responses.json` for the report."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from preftune.training.environments.environment import Environment
 from preftune.training.sharding import in_one_piece
 
 NEW_TOKENS = 96
-"""Longest response. It is for reading, not for measuring."""
+"""Maximum response length. The responses are for reading, not for metrics."""
 
 
 class ShownResponses:
-    """Greedy responses of the model that trains to the first different prompts of `held_out`, or of `records` where nothing is held out.
+    """Logs the policy's greedy responses to the first distinct prompts of `held_out`, or else of `records`.
 
-    With an `environment` they are conversations.
+    With an `environment`, the responses are multi-turn conversations.
     """
 
     def __init__(
@@ -40,32 +40,28 @@ class ShownResponses:
         records: Sequence[Example],
         environment: Environment | None = None,
     ) -> None:
-        self.job, self.model, self.tokenizer, self.held_out, self.environment = (
-            job,
-            model,
-            tokenizer,
-            bool(held_out),
-            environment,
-        )
+        self.job = job
+        self.model = model
+        self.tokenizer = tokenizer
+        self.held_out = bool(held_out)
+        self.environment = environment
         room = job.config.max_length
-        if isinstance(model, LanguageModel):  # training may read more than the model was made to write
+        if isinstance(model, LanguageModel):  # max_length may exceed the context window for generation
             room = min(room, Engine(model, tokenizer.turn_ends).window or room)
         prompts: dict[str, Example] = {}
         for example in held_out or records:
             if len(prompts) == job.config.show_responses or isinstance(model, RewardModel):
                 break
-            if (
-                example.prompt
-                and tokenizer.takes(example)
-                and len(tokenizer.encode_prompt(example.prompt, example.tools)) < room
-            ):
+            if not example.prompt or not tokenizer.takes(example):
+                continue
+            if len(tokenizer.encode_prompt(example.prompt, example.tools)) < room:
                 prompts.setdefault(str(example.prompt), example)
         self.examples = list(prompts.values())
 
     def write(self, when: Literal["before", "after"] | int) -> None:
-        """Add the responses of the model as it is now to the file; during training `when` is the number of steps.
+        """Add the current model's responses to the file. During training, `when` is the step count.
 
-        A signal ends this early, and then the file stays as it was.
+        A signal aborts the generation and leaves the file unchanged.
         """
         if not self.examples or not isinstance(self.model, LanguageModel):
             return
@@ -74,46 +70,46 @@ class ShownResponses:
             return
         model.eval()
         prompts = [self.tokenizer.encode_prompt(example.prompt, example.tools) for example in self.examples]
-        stop = lambda: self.job.stop.requested is not None
         sampler: Sampler = Engine(model, self.tokenizer.turn_ends)
         if self.environment is not None:
             sampler = Conversations(
                 sampler, self.tokenizer, self.environment, self.examples, self.job.config.max_length
             )
-        samples = {
-            one.prompt: one
-            for one in sampler.generate(prompts, 1, Sampling(NEW_TOKENS, temperature=0.0), should_stop=stop)
-        }
+        generated = sampler.generate(
+            prompts, 1, Sampling(NEW_TOKENS, temperature=0.0), should_stop=lambda: self.job.stop.requested is not None
+        )
+        samples = {sample.prompt: sample for sample in generated}
         if len(samples) < len(prompts):
             return
         texts = [self._text(example, samples[i]) for i, example in enumerate(self.examples)]
         write_responses(self.job.output, self.examples, {str(when): texts}, held_out=self.held_out)
 
     def _text(self, example: Example, sample: Sample) -> str:
-        text = (
-            transcript(sample.dialogue.messages)
-            if sample.dialogue
-            else self.tokenizer.sampled_text(example.prompt, sample.ids)
-        )
-        return text + ("" if sample.finish == "stop" else " …")
+        if sample.dialogue:
+            text = transcript(sample.dialogue.messages)
+        else:
+            text = self.tokenizer.sampled_text(example.prompt, sample.ids)
+        return text if sample.finish == "stop" else text + " …"
 
 
 def write_responses(
     output: Path, examples: Sequence[Example], texts: Mapping[str, Sequence[str]], *, held_out: bool
 ) -> None:
-    """Write `responses.json`: for "before", "after" and numbers of steps a text for each example. The rest stays as it is in the file."""
+    """Merge `texts` into `responses.json`. It maps "before", "after" or a step count to one text per example."""
     file = output / RESPONSES_FILE
-    earlier = json.loads(file.read_text())["responses"] if file.exists() and "before" not in texts else []
-    known = {json.dumps(one["prompt"]): one for one in earlier}
+    earlier = []
+    if file.exists() and "before" not in texts:
+        earlier = json.loads(file.read_text())["responses"]
+    by_prompt = {json.dumps(entry["prompt"]): entry for entry in earlier}
     responses = []
     for number, example in enumerate(examples):
         prompt = example.plain_prompt
-        response = {**known.get(json.dumps(prompt), {}), "prompt": prompt}
-        for when, each in texts.items():
+        response = {**by_prompt.get(json.dumps(prompt), {}), "prompt": prompt}
+        for when, per_example in texts.items():
             if when.isdigit():
-                response["during"] = {**response.get("during", {}), when: each[number]}
+                response["during"] = {**response.get("during", {}), when: per_example[number]}
             else:
-                response[when] = each[number]
+                response[when] = per_example[number]
         responses.append(response)
     replace_file(
         file, json.dumps({"held_out": held_out, "responses": responses}, ensure_ascii=False, indent=1).encode()

@@ -1,4 +1,7 @@
-"""Whether a run goes on with the records that it began with: earlier releases recorded the files alone, and read some tables otherwise."""
+"""Checks that a resumed legacy run reads the same records as before.
+
+Earlier releases recorded only the files, and read some tables differently.
+"""
 
 from __future__ import annotations
 
@@ -25,39 +28,46 @@ from preftune.training.usable import read_records
 
 
 def require_same_records(method: Method, config: RunConfig, tokenizer: ChatTokenizer, read: Dataset) -> None:
-    """Raise UserError unless the steps that the run in this folder has taken have as many tokens as it recorded.
+    """Raise UserError unless the resumed run's completed steps have as many tokens as its checkpoint recorded.
 
-    The error names the columns that bring its records back. Newer runs have a hash of their records instead.
+    The error names the columns that restore the original records. Newer runs store a hash of their records instead.
     """
-    begun, folder = None if config.restart else read_manifest(Path(config.output)), Path(config.output) / CHECKPOINTS
-    if begun is None or begun.read_as or not (taken := saved_steps(folder)):
+    manifest = None if config.restart else read_manifest(Path(config.output))
+    if manifest is None or manifest.read_as:
         return
-    done, tokens = taken[-1], read_state(step_path(folder, taken[-1]))["progress"]["tokens"]
-    if tokens == (now := _tokens(read.tokenized, config, done)):
+    folder = Path(config.output) / CHECKPOINTS
+    checkpoints = saved_steps(folder)
+    if not checkpoints:
         return
-    what = "this run did not begin with these records: its first {steps} steps had {tokens:,} tokens, and now they have {now:,}"
-    known = [columns for line in read.account.questions for columns in getattr(line, "options", ())]
-    back = next(
-        (columns for columns in known if _tokens(_read(method, config, tokenizer, columns), config, done) == tokens),
-        None,
+    done = checkpoints[-1]
+    recorded_tokens = read_state(step_path(folder, done))["progress"]["tokens"]
+    current_tokens = _tokens(read.tokenized, config, done)
+    if recorded_tokens == current_tokens:
+        return
+    what = (
+        "this run did not begin with these records: "
+        "its first {steps} steps had {tokens:,} tokens, and now they have {now:,}"
     )
-    way = (
-        t("An earlier release read the table in another way. To go on so, add {option}", as_option(back))
-        if back is not None
-        else ""
-    )
-    fix = t("{way}, or begin anew with restart=true", way or t("Undo what changed in the data"))
-    raise UserError(t(what, done, tokens, now), where=config.output, fix=fix)
+    remedy = t("Undo what changed in the data")
+    candidates = [columns for line in read.account.questions for columns in getattr(line, "options", ())]
+    for columns in candidates:
+        if _tokens(_read(method, config, tokenizer, columns), config, done) == recorded_tokens:
+            remedy = t(
+                "An earlier release read the table in another way. To go on so, add {option}", as_option(columns)
+            )
+            break
+    fix = t("{way}, or begin anew with restart=true", remedy)
+    raise UserError(t(what, done, recorded_tokens, current_tokens), where=config.output, fix=fix)
 
 
 def _tokens(records: Sequence[TokenizedRecord], config: RunConfig, done: int) -> int:
-    """The tokens of the first steps."""
+    """Count the tokens of the first `done` steps."""
     chosen = islice(steps(len(records), config.prompts_per_step, config.epochs, config.seed), done)
     return sum(records[number].tokens for step, _ in chosen for number in step)
 
 
 def _read(method: Method, config: RunConfig, tokenizer: ChatTokenizer, columns: Columns) -> Sequence[TokenizedRecord]:
-    """The records of a run with these columns; none if they cannot be read so."""
+    """Read and tokenize the training records with these columns. Return none if that fails."""
     config = config.model_copy(update={"data": config.data.model_copy(update={"columns": dict(columns)})})
     assert method.loss is not None
     with suppress(UserError):
@@ -76,9 +86,14 @@ def tokenise(
     on_error: OnError = "auto",
     held_out: bool = False,
 ) -> Dataset:
-    """The data with the tokens of what the loss uses; records that it cannot use are dropped with the reason."""
-    keep, every_turn = (lambda record: loss.select_responses(record, options)), loss.every_turn(options)
-    data = tokenizer.tokenize(read, max_length, keep=keep, every_turn=every_turn, on_error=on_error)
+    """Tokenize the responses that the loss uses. Unusable records are dropped, with the reason."""
+    data = tokenizer.tokenize(
+        read,
+        max_length,
+        keep=lambda record: loss.select_responses(record, options),
+        every_turn=loss.every_turn(options),
+        on_error=on_error,
+    )
     if not data.tokenized:
         fix = "Nothing is left to train on: raise max_length or give other data."
         if held_out:

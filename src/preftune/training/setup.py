@@ -1,4 +1,4 @@
-"""Prepares a run from its config: records, tokens, model and reference. Mistakes in the data are found before a model is loaded."""
+"""Run setup: read and tokenize the records, then load model and reference. Data errors surface before a model loads."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Setup:
     source: load.ModelSource
     tokenizer: ChatTokenizer
     learns_from: Sequence[Example]
-    """The records to train on, as they were read."""
+    """The training records before tokenization."""
     train: Dataset
     held_out: Dataset | None
     learner: Learner
@@ -75,21 +75,23 @@ def require_settings(loss: RecordLoss, config: RunConfig, uses_reference: bool) 
         )
     if config.cache_reference and loss.survey is not None and uses_reference:
         raise UserError(
-            "the loss needs the reference on other combinations of prompts and responses in each step, so it cannot be cached",
+            "the loss needs the reference on other combinations of prompts and responses in each step, "
+            "so it cannot be cached",
             where="cache_reference",
             fix="Set cache_reference to false.",
         )
 
 
 def require_whole_images(config: RunConfig, images: Sequence[PromptImages | None]) -> None:
-    """Raise UserError if processes share texts and some prompts have images."""
+    """Raise UserError if sequence parallelism is enabled and some prompts have images."""
     if config.sequence_parallel > 1 and any(image is not None for image in images):
         raise UserError("processes can share texts, but no images", where="sequence_parallel", fix="Leave it out.")
 
 
 def training_tokenizer(source: load.ModelSource, config: RunConfig) -> ChatTokenizer:
-    """The tokenizer of the model that a run trains, as its config wants texts to be read."""
-    data, run = config.data, None if config.restart else read_manifest(Path(config.output))
+    """Load the tokenizer of the model to train, with the chat template and prompt format of the config."""
+    data = config.data
+    run = None if config.restart else read_manifest(Path(config.output))
     tokenizer = load.load_tokenizer(
         source, chat_template=config.chat_template, plain_prompts=data.template, system=data.system
     )
@@ -99,7 +101,7 @@ def training_tokenizer(source: load.ModelSource, config: RunConfig) -> ChatToken
 
 
 def find_model(config: RunConfig) -> tuple[load.ModelSource, ChatTokenizer]:
-    """The model to train and its tokenizer. Raises UserError for a model, or a reference model, with which the run cannot work."""
+    """Locate the model to train and load its tokenizer. Raises UserError for an unusable model or reference model."""
     source = load.locate(config.model)
     if config.sequence_parallel > 1:
         require_divisible(source, config.sequence_parallel)
@@ -110,9 +112,9 @@ def find_model(config: RunConfig) -> tuple[load.ModelSource, ChatTokenizer]:
 
 
 def window_of(source: load.ModelSource, engine: EngineName) -> float:
-    """Most tokens of prompt and response together with which the engine samples; infinite where that is not known before the run.
+    """Return the engine's context window for prompt plus response, or infinity if it is unknown before the run.
 
-    vLLM has a window of its own, which can be larger than the one in the model's config.
+    vLLM has its own limit, which can be larger than the one in the model's config.
     """
     while source.base is not None:
         source = source.base
@@ -122,17 +124,20 @@ def window_of(source: load.ModelSource, engine: EngineName) -> float:
 
 
 def about_lr(config: RunConfig) -> list[str]:
-    """A line about the learning rate where it is the default for LoRA."""
+    """Return a notice if the learning rate is the LoRA default."""
     if config.lora is None or config.lr != type(config).lora_lr() or "lr" in config.model_fields_set:
         return []
-    line = "Learning rate {lr:g}: the default with LoRA, which needs more than the training of all weights. Set lr to change it."
+    line = (
+        "Learning rate {lr:g}: the default with LoRA, which needs more than the training of all weights. "
+        "Set lr to change it."
+    )
     return [t(line, config.lr)]
 
 
 def usable_prompts(
     splits: Splits, tokenizer: ChatTokenizer, config: SamplingRunConfig
 ) -> tuple[list[Example], list[Example], list[str]]:
-    """The prompts to train on and the held-out ones that can be written and judged, and lines for the user about all of them."""
+    """Return the training and held-out prompts that can be rendered and scored, and notices for the user."""
     notices = [*splits.notices, *describe_leaks(splits, config.model)]
     notices += [*tokenizer.learn_template(splits.train.examples), *about_lr(config)]
     prompts, refused = tokenizer.readable(splits.train.examples, config.data.on_error)
@@ -149,61 +154,71 @@ def usable_prompts(
 def with_answers(
     prompts: list[Example], config: SamplingRunConfig, on_error: OnError
 ) -> tuple[list[Example], list[str]]:
-    """The prompts that have a right answer, where a judge compares with it, and a line about the others.
+    """Drop prompts without a reference answer if a judge needs one. Return the rest, and a notice.
 
-    Raises UserError if there are more of these than `on_error` allows.
+    Raises UserError if more are dropped than `on_error` allows.
     """
     judges = [config.judge, *config.judge.parts.values(), *filter(None, [getattr(config, "gold", None)])]
     kept = [example for example in prompts if example.reference_answer is not None]
     if len(kept) in (0, len(prompts)) or all(judge.use != final_answer.__name__ for judge in judges):
-        return prompts, []  # where none has an answer, the judge says so at its trial
+        return prompts, []  # if none has an answer, the judge reports it in its trial call
     without = [example.where for example in prompts if example.reference_answer is None]
     what = t(
         "{n:,} of {all:,} prompts have no answer with which `final_answer` could compare", len(without), len(prompts)
     )
     if not may_drop(len(without), len(prompts), on_error):
         raise UserError(what, where=without[0], fix=t("Add it as `reference_answer`, or {skip}.", SKIP))
-    return kept, [
-        t("{what}, and are left out: {places}.", what, ", ".join(without[:3]) + (" ..." if len(without) > 3 else ""))
-    ]
+    return kept, [t("{what}, and are left out: {places}.", what, abbreviate_list(without))]
+
+
+def abbreviate_list(items: Sequence[str], limit: int = 3) -> str:
+    """Join the first `limit` items with commas, followed by an ellipsis if there are more."""
+    text = ", ".join(items[:limit])
+    return text + " ..." if len(items) > limit else text
 
 
 def other_inputs(config: RunConfig) -> dict[str, str]:
-    """SHA-256 of what a run reads beside records and the model to train: the reference model and the chat template."""
-    hashes = {config.reference: load.fingerprint(load.locate(config.reference))} if config.reference else {}
+    """Return the SHA-256 of the reference model and the chat template, if the config names them."""
+    hashes = {}
+    if config.reference:
+        hashes[config.reference] = load.fingerprint(load.locate(config.reference))
     if config.chat_template:
         hashes[config.chat_template] = hashlib.sha256(Path(config.chat_template).read_bytes()).hexdigest()
     return hashes
 
 
 def set_up(method: Method, config: RunConfig, world: Processes) -> Setup:
-    """Read and tokenise the data, then load the models. Raises UserError for every mistake that can be found now."""
+    """Read and tokenize the data, then load the models. Raises UserError for every error detectable before training."""
     assert method.loss is not None
-    loss, uses_reference = method.loss, method.reference(config.method)
+    loss = method.loss
+    uses_reference = method.reference(config.method)
     require_settings(loss, config, uses_reference)
     train_read, held_read, notices = read_records(method, config)
     source, tokenizer = find_model(config)
-    learns = tokenizer.learn_template(train_read.examples)
-    sized = partial(tokenise, tokenizer=tokenizer, loss=loss, options=config.method, max_length=config.max_length)
-    train = sized(train_read, on_error=config.data.on_error)
+    template_notices = tokenizer.learn_template(train_read.examples)
+    encode = partial(tokenise, tokenizer=tokenizer, loss=loss, options=config.method, max_length=config.max_length)
+    train = encode(train_read, on_error=config.data.on_error)
     require_same_records(method, config, tokenizer, train)
-    held_out = (
-        sized(held_read, on_error=(config.eval_data or config.data).on_error, held_out=True) if held_read else None
-    )
-    records = (*train.tokenized, *(held_out.tokenized if held_out else ()))
+    records = list(train.tokenized)
+    held_out = None
+    if held_read:
+        held_out = encode(held_read, on_error=(config.eval_data or config.data).on_error, held_out=True)
+        records += held_out.tokenized
     require_whole_images(config, [record.images for record in records])
     seed_everything(config.seed)
     compute = compute_dtype(config.precision, world.device)
     advice = loss.advise(train.tokenized, config.method)
 
-    def open_proven(device: torch.device) -> LanguageModel | RewardModel:
+    def open_verified(device: torch.device) -> LanguageModel | RewardModel:
         model = open_model(loss, config, source, compute, device)
         prove_images(model.backbone, [record.images for record in records])
         return model
 
-    model = open_everywhere(open_proven, world, config.shard, lambda: adapter_fits(config, compute, world.device))
-    notices += [*tokenizer.about_prompts(train_read.examples), *learns, *about_lr(config)]
-    notices += [*([advice] if advice else []), *model.backbone.notices]
+    model = open_everywhere(open_verified, world, config.shard, lambda: adapter_fits(config, compute, world.device))
+    notices += [*tokenizer.about_prompts(train_read.examples), *template_notices, *about_lr(config)]
+    if advice:
+        notices.append(advice)
+    notices += model.backbone.notices
     for record in records:
         model.backbone.require_positions(len(record.prompt) + max(map(len, record.responses)), record.where)
     learner = Learner(
@@ -229,7 +244,7 @@ def set_up(method: Method, config: RunConfig, world: Processes) -> Setup:
 def open_model(
     loss: RecordLoss, config: RunConfig, source: load.ModelSource, compute: torch.dtype, device: torch.device
 ) -> LanguageModel | RewardModel:
-    """The model to train."""
+    """Load the policy or reward model that the loss trains."""
     checkpointing = config.gradient_checkpointing
     if loss.model == "policy":
         return open_policy(

@@ -1,6 +1,6 @@
-"""One model over several processes: the first one opens it, and each holds a part of its weights, gradients and optimizer state.
+"""FSDP2 (ZeRO-3) sharding: rank 0 loads the model, and each rank holds a shard of weights, gradients and optimizer.
 
-The work is done by PyTorch's FSDP2 (`fully_shard`): a layer's weights are gathered when it computes, and dropped after it.
+PyTorch's `fully_shard` all-gathers a layer's weights for its computation and frees them afterwards.
 """
 
 from __future__ import annotations
@@ -30,40 +30,44 @@ from preftune.runs.shards import full, local
 
 M = TypeVar("M", bound=nn.Module)
 FORWARDS = ("states", "with_logprobs", "token_scores", "outputs", "values")
-"""Methods that compute with a model's weights, beside `forward`."""
+"""Methods other than `forward` that use a model's weights, and so need FSDP's hooks."""
 
 
 def open_everywhere(
     open_model: Callable[[torch.device], M], world: Processes, shard: str, fits: Callable[[], bool] = lambda: False
 ) -> M:
-    """The model that `open_model(device)` returns, on this process's device; with several processes each holds a part of it, or all.
+    """Load a model with `open_model(device)` and shard or replicate it over all processes.
 
-    Only the first process opens it, on the CPU: the others get its structure and then its weights, layer by layer. `shard` is full, none,
-    or auto: full if training a whole copy takes more than half of the memory that a process has, and the first one does not say that it
-    `fits`. Weights in 4 bits are not divided: then every process opens the model.
+    Only rank 0 loads it, on the CPU. The other ranks receive its structure, then its weights layer by layer. `shard` is
+    full, none or auto. Auto shards if training a replica takes more than half of a process's memory, unless `fits()` is
+    true on rank 0. Models with 4-bit weights are not sharded: every process loads them itself.
     """
     if world.size == 1:
         return open_model(world.device)
     opened: list[M] = []
-    random = torch.get_rng_state()
+    rng_state = torch.get_rng_state()
 
     def structure_of_opened() -> M | None:
         opened.append(open_model(torch.device("cpu")))
-        return _structure(opened[0]) if all(p.is_floating_point() for p in opened[0].parameters()) else None
+        if not all(p.is_floating_point() for p in opened[0].parameters()):
+            return None
+        return _structure(opened[0])
 
     structure = world.share_result(structure_of_opened)
     if structure is None:
         opened.clear()
-        torch.set_rng_state(random)  # the same new weights in each
+        torch.set_rng_state(rng_state)  # new weights must be initialized identically on every rank
         return open_model(world.device)
     for part in structure.modules():
-        if isinstance(part, PreTrainedModel):  # what transformers notes where a model is opened
+        if isinstance(part, PreTrainedModel):  # transformers registers this only in the process that loads a model
             output_capturing._CAN_RECORD_REGISTRY[part] = part._can_record_outputs
     if world.device.type != "cpu":
         run_own_code(structure)
         fuse(structure, world.device)
     model = copy.deepcopy(structure)
-    sources = dict(zip(model.parameters(), opened.pop().parameters(), strict=True)) if opened else {}
+    sources = {}
+    if opened:
+        sources = dict(zip(model.parameters(), opened.pop().parameters(), strict=True))
 
     def receive(empty: nn.Parameter) -> Tensor:
         value = torch.empty(empty.shape, dtype=empty.dtype, device=world.device)
@@ -76,57 +80,62 @@ def open_everywhere(
     if not world.share(shard == "full" or (large and world.first and not fits())):
         _fill(model, receive)
         return model.to(world.device)
+    _apply_fsdp(model, world, receive)
+    setattr(model, "structure", (structure,))  # noqa: B010  (in a tuple, so that it is not registered as a submodule)
+    return model
+
+
+def _apply_fsdp(model: nn.Module, world: Processes, receive: Callable[[nn.Parameter], Tensor]) -> None:
+    """Materialize a model's meta parameters with `receive` and shard them, one layer at a time."""
     mesh = init_device_mesh(world.device.type, (world.size,))
-    seeing = {
-        part for one in model.modules() if isinstance(one, Backbone) for part in parts_beside_text(one.hf).values()
-    }
-    parts: list[nn.Module] = [*dict.fromkeys(_layers(model, seeing)), model]
+    vision_modules: set[nn.Module] = set()
+    for module in model.modules():
+        if isinstance(module, Backbone):
+            vision_modules.update(parts_beside_text(module.hf).values())
+    parts: list[nn.Module] = [*dict.fromkeys(_layers(model, vision_modules)), model]
     frozen = not any(p.requires_grad for p in model.parameters())
     compute = cast(Any, model).backbone.compute
     for part in parts:
         _fill(part, receive)
-        layer = (
-            part is not model
-        )  # embeddings and head stay for the backward pass, in fp32; layers travel in the type of their products
-        travelling = MixedPrecisionPolicy(compute if layer else None, torch.float32, cast_forward_inputs=False)
-        fully_shard(part, mesh=mesh, reshard_after_forward=frozen or layer, mp_policy=travelling)
+        # Embeddings and head stay gathered for the backward pass, in fp32. Layers are gathered in the compute dtype.
+        is_layer = part is not model
+        precision = MixedPrecisionPolicy(compute if is_layer else None, torch.float32, cast_forward_inputs=False)
+        fully_shard(part, mesh=mesh, reshard_after_forward=frozen or is_layer, mp_policy=precision)
     for part in model.modules():
-        if isinstance(part, FSDPModule):  # losses are parts of the whole step's loss, so their gradients are summed
-            part.set_gradient_divide_factor(1.0)
-            part.set_force_sum_reduction_for_comms(True)
-            if seeing:  # not every process has images in each pass
-                if not hasattr(part, "set_reduce_scatter_unused_params"):
-                    raise UserError(
-                        "a divided model that reads images needs PyTorch 2.13 or newer",
-                        fix="Run `pip install -U torch`.",
-                    )
-                part.set_reduce_scatter_unused_params(True, recurse=False)
-    warnings.filterwarnings(
-        "ignore", "FSDP2-wrapped module .* returned a view tensor"
-    )  # no loss changes its inputs in place
+        if not isinstance(part, FSDPModule):
+            continue
+        # Each rank's loss is a term of the whole step's loss, so gradients are summed rather than averaged.
+        part.set_gradient_divide_factor(1.0)
+        part.set_force_sum_reduction_for_comms(True)
+        if vision_modules:  # not every rank has images in each pass
+            if not hasattr(part, "set_reduce_scatter_unused_params"):
+                raise UserError(
+                    "a divided model that reads images needs PyTorch 2.13 or newer", fix="Run `pip install -U torch`."
+                )
+            part.set_reduce_scatter_unused_params(True, recurse=False)
+    # The warning is harmless, because no loss modifies its inputs in place.
+    warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view tensor")
     for name in FORWARDS:
         if hasattr(model, name):
             register_fsdp_forward_method(model, name)
-    setattr(model, "structure", (structure,))  # noqa: B010  (in a tuple, for it is no part of the model)
-    return model
 
 
 def is_sharded(model: nn.Module) -> bool:
-    """Whether each process holds a part of the model."""
+    """Return whether the model is sharded with FSDP."""
     return isinstance(model, FSDPModule)
 
 
 def release(model: nn.Module) -> None:
-    """Drop the gathered weights that a forward pass without a backward pass left; they would hide a change of the parts."""
+    """Free the gathered weights left by a forward pass without backward. They would hide updates of the shards."""
     if isinstance(model, FSDPModule):
         model.reshard()
 
 
 def in_one_piece(model: M, *, everywhere: bool = False, to_sample: bool = False) -> M | None:
-    """A copy of a sharded model with all weights: in the first process on the CPU (None in the others), or on each one's device.
+    """Gather a sharded model into a full copy: on rank 0's CPU (None elsewhere), or `everywhere` on each device.
 
-    Every process must call it. A model that is not sharded is returned itself. Copies `to_sample` from have the weights of linear layers
-    in the type of their products.
+    Every process must call it. A model that is not sharded is returned as is. With `to_sample`, the weights of linear
+    layers are cast to the compute dtype.
     """
     wanted = everywhere or not dist.is_initialized() or dist.get_rank() == 0
     if not is_sharded(model):
@@ -150,12 +159,13 @@ def in_one_piece(model: M, *, everywhere: bool = False, to_sample: bool = False)
 
 @contextmanager
 def exchanged(model: nn.Module, weights: dict[str, Tensor], others: dict[str, Tensor]) -> Iterator[None]:
-    """Inside the block the weights of a sharded model and `others` have each other's values."""
+    """Swap the values of a sharded model's `weights` and `others` for the duration of the block."""
 
     def exchange() -> None:
         release(model)
         for name, other in others.items():
-            ours, theirs = local(weights[name].detach()), local(other)
+            ours = local(weights[name].detach())
+            theirs = local(other)
             before = ours.clone()
             ours.copy_(theirs)
             theirs.copy_(before)
@@ -169,23 +179,23 @@ def exchanged(model: nn.Module, weights: dict[str, Tensor], others: dict[str, Te
             exchange()
 
 
-# --- structure and weights ------------------------------------------------------------------------------------------------------
+# --- structure and weights ---
 
 
 def _structure(model: M) -> M:
-    """A copy of the model without its weights, and without the hooks that transformers adds in a pass: they cannot be sent."""
+    """Copy the model to the meta device, without the forward hooks of transformers, which cannot be pickled."""
     empties = {id(p): nn.Parameter(torch.empty_like(p, device="meta"), p.requires_grad) for p in model.parameters()}
     structure = copy.deepcopy(model, empties)
     for module in structure.modules():
         hooks = module._forward_hooks
         for key in [key for key, hook in hooks.items() if hook.__module__ == output_capturing.__name__]:
             del hooks[key]
-        vars(module).pop("_output_capturing_hooks_installed", None)  # then it adds them again
+        vars(module).pop("_output_capturing_hooks_installed", None)  # makes transformers install them again
     return structure
 
 
 def _fill(part: nn.Module, value_of: Callable[[nn.Parameter], Tensor]) -> None:
-    """Replace each empty parameter, also where it occurs twice, by one with its value."""
+    """Replace each meta parameter by one that holds `value_of(parameter)`, preserving tied weights."""
     filled: dict[nn.Parameter, nn.Parameter] = {}
     for module in part.modules():
         for name, empty in module._parameters.items():
@@ -196,12 +206,16 @@ def _fill(part: nn.Module, value_of: Callable[[nn.Parameter], Tensor]) -> None:
 
 
 def _layers(module: nn.Module, without: Container[nn.Module]) -> Iterator[nn.Module]:
-    """The layers of every model inside: the members of its outermost lists. Those of the parts `without` stay together."""
+    """Yield the layers of every submodel: the members of its outermost ModuleLists, except inside `without`."""
     for child in module.children():
-        if child not in without:
-            yield from child if isinstance(child, nn.ModuleList) else _layers(child, without)
+        if child in without:
+            continue
+        if isinstance(child, nn.ModuleList):
+            yield from child
+        else:
+            yield from _layers(child, without)
 
 
 def _bytes_to_train(model: nn.Module) -> int:
-    """Memory of weights, gradients and Adam's two averages."""
+    """Return the bytes of weights, gradients and Adam's two moments."""
     return sum(p.numel() * (16 if p.requires_grad else p.element_size()) for p in model.parameters())

@@ -1,4 +1,4 @@
-"""Which model shall I take? Some good ones, and what an ordinary training of each takes here. Nothing is downloaded for that."""
+"""Model recommendations, with the time and memory of a typical run on this machine. Nothing is downloaded."""
 
 from __future__ import annotations
 
@@ -12,17 +12,21 @@ from typing import Any
 from preftune.config.model_name import SMALL
 
 FOR_FEW: Mapping[str, str] = {"lora": "{}", "epochs": "4", "prompts_per_step": "4", "tokens_per_microbatch": "2048"}
-"""Settings for 50 to 500 judgements, on a computer without a large GPU."""
+"""Settings for 50 to 500 annotations, on a computer without a large GPU."""
 FOR_TONE: Mapping[str, str] = {"lr": "3e-4", "method.sft_weight": "1"}
-"""DPO alone learns to tell answers apart that others wrote, and goes on writing as before; with SFT it also takes their tone."""
-COMPARISONS, WORDS, TOKENS = 100, 200, 256
-"""An ordinary training: so many comparisons, each with a question and two answers of so many words or tokens in all."""
+"""DPO alone learns to rank off-policy answers but keeps its writing style. An SFT term also teaches their tone."""
+COMPARISONS = 100
+"""Number of comparisons in a typical run."""
+WORDS = 200
+"""Words in the question and both answers of a typical comparison."""
+TOKENS = 256
+"""Tokens in the question and both answers of a typical comparison."""
 SETTINGS = [f"{name}={value}" for name, value in {**FOR_FEW, **FOR_TONE}.items()]
 
 
 @dataclass(frozen=True)
 class Model:
-    """A model that answers instructions, and whose files need no login."""
+    """An instruction-tuned model that can be downloaded without a login."""
 
     name: str
     title: str
@@ -30,9 +34,9 @@ class Model:
     download: int
     """Bytes."""
     sizes: tuple[int, int, int, int, int, int]
-    """Of `SIZES`, by its config.json."""
+    """The values of `SIZE_KEYS` in its config.json."""
     english: bool = False
-    """Whether it speaks English alone. Qwen 3 learned 119 languages."""
+    """Whether it is English-only. Qwen 3 was trained on 119 languages."""
     licence: str = "Apache 2.0"
 
 
@@ -59,12 +63,12 @@ MODELS = (
     Model("Qwen/Qwen3-4B-Instruct-2507", "Qwen 3 4B", 4_022_468_096, 8_044_936_192, (2560, 9728, 36, 32, 8, 151936)),
     Model("Qwen/Qwen3-8B", "Qwen 3 8B", 8_190_735_360, 16_381_470_720, (4096, 12288, 36, 32, 8, 151936)),
 )
-"""As of December 2026, the better ones last."""
+"""As of December 2026, from weakest to strongest."""
 
 
 @dataclass(frozen=True)
 class Needs:
-    """What an ordinary training of a model takes on this computer."""
+    """Estimated time and memory of a typical run of a model on this machine."""
 
     name: str
     seconds: float
@@ -74,7 +78,7 @@ class Needs:
 
 
 def measured(models: Sequence[Model] = MODELS) -> list[Needs]:
-    """What each takes, by the figures of `preftune plan`."""
+    """Estimate the requirements of each model, as `preftune plan` does."""
     from transformers import AutoConfig
 
     from preftune.config.file import load
@@ -82,12 +86,14 @@ def measured(models: Sequence[Model] = MODELS) -> list[Needs]:
     from preftune.training.memory import typical
     from preftune.training.plan import duration, expected, this_machine
 
-    needs, machine = [], None
+    needs = []
+    machine = None
     with tempfile.TemporaryDirectory() as folder:
         for model in models:
-            AutoConfig.for_model(**architecture(model)).save_pretrained(place := Path(folder, model.title))
-            words = [f"model={json.dumps(str(place))}", "data=none", "output=none", f"max_length={TOKENS}", *SETTINGS]
-            config = load(DPO.config, None, words)
+            path = Path(folder, model.title)
+            AutoConfig.for_model(**architecture(model)).save_pretrained(path)
+            overrides = [f"model={json.dumps(str(path))}", "data=none", "output=none", f"max_length={TOKENS}"]
+            config = load(DPO.config, None, [*overrides, *SETTINGS])
             machine = machine or this_machine(config)
             size = expected(config, machine, typical(config))
             steps, seconds = duration(config, machine, size, [*typical(config)(TOKENS)] * COMPARISONS)
@@ -96,24 +102,25 @@ def measured(models: Sequence[Model] = MODELS) -> list[Needs]:
 
 
 def architecture(model: Model) -> dict[str, Any]:
-    """Its config, for `transformers`."""
+    """Return the model's `transformers` config as a dictionary."""
     kind = {"model_type": "llama"} if model.english else {"model_type": "qwen3", "head_dim": 128}
     return {**kind, **dict(zip(SIZES, model.sizes, strict=True)), "tie_word_embeddings": model.parameters < 5e9}
 
 
 def speaking(language: str) -> list[Model]:
-    """The models that speak a language, given as `en`, `zh` and so on."""
+    """Return the models that support a language, given as `en`, `zh` and so on."""
     return [model for model in MODELS if language == "en" or not model.english]
 
 
 def suggest(language: str, minutes: float, needs: Sequence[Needs]) -> list[tuple[Model, Needs]]:
-    """The three best that learn in the time and fit into memory, the best first. Where these are fewer, the next larger ones follow."""
-    known = {one.name: one for one in needs}
-    rows = [(model, known[model.name]) for model in speaking(language)]
+    """Return the three best models that fit the time and memory, best first. The next larger ones fill any gap."""
+    needs_by_name = {entry.name: entry for entry in needs}
+    rows = [(model, needs_by_name[model.name]) for model in speaking(language)]
     fitting = [row for row in rows if fits(row[1], minutes)]
-    return [*fitting[:-4:-1], *(row for row in rows if row not in fitting)][:3]
+    too_large = [row for row in rows if row not in fitting]
+    return [*reversed(fitting), *too_large][:3]
 
 
 def fits(needs: Needs, minutes: float) -> bool:
-    """Whether a model learns in the time and fits into memory."""
+    """Return whether a model trains within `minutes` and fits into memory."""
     return needs.seconds <= 60 * minutes and needs.memory <= needs.available

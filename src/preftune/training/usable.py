@@ -1,4 +1,4 @@
-"""The records that a method can use, found without PyTorch, which takes seconds to load."""
+"""Reads and validates the records of an offline method, without PyTorch, which takes seconds to import."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from preftune.methods import Method, RecordLoss
 
 _FIRST_ROWS = 100
 _LARGEST = 100 << 20
-"""Bytes of a file that is read before the run to see whether it can be used."""
+"""Size in bytes of the largest file that is validated before the run starts."""
 
 
 def require_usable(method: Method, config: RunConfig) -> None:
-    """Raise UserError if a method that learns from given records can use none of them, or if they cannot be read.
+    """Raise UserError if an offline method can use none of the records, or if they cannot be read.
 
-    The first rows show it. Only if something is wrong with these are all read, as the run itself does. Large files and those of the Hub
-    are left to the run.
+    Only the first rows are read, unless they fail: then all are read, as in the run itself. Large files and Hub
+    datasets are left to the run.
     """
     if method.prepare != Method.prepare or config.loss is not None:
         return
@@ -49,47 +49,63 @@ def require_usable(method: Method, config: RunConfig) -> None:
 
 
 def read_records(method: Method, config: RunConfig) -> tuple[Dataset, Dataset | None, list[str]]:
-    """The records to train on and the held-out ones, as the method reads them, and lines for the user.
+    """Return the training records and the held-out records as the method reads them, and notices for the user.
 
-    Raises UserError where the method can use none of them.
+    Raises UserError if the method can use none of them.
     """
     assert method.loss is not None
-    loss, options, splits = method.loss, config.method, read_splits(config, images=True)
-    train, held_out, notices = splits.train, splits.held_out, [*splits.notices, *describe_leaks(splits, config.model)]
+    loss = method.loss
+    options = config.method
+    splits = read_splits(config, images=True)
+    train = splits.train
+    held_out = splits.held_out
+    notices = [*splits.notices, *describe_leaks(splits, config.model)]
     loss.check_records(train.examples, options)
     if loss.calibrate is not None:
         change = loss.calibrate(train.examples, options)
         train = replace(train, examples=tuple(map(change, train.examples)))
-        held_out = held_out and replace(held_out, examples=tuple(map(change, held_out.examples)))
-    if (compared := side_by_side(loss, options, train)) is not None:
-        notices.append(about_joined(train.examples, compared.examples))
-        train, held_out = compared, held_out and (side_by_side(loss, options, held_out) or held_out)
+        if held_out:
+            held_out = replace(held_out, examples=tuple(map(change, held_out.examples)))
+    grouped = side_by_side(loss, options, train)
+    if grouped is not None:
+        notices.append(about_joined(train.examples, grouped.examples))
+        train = grouped
+        if held_out:
+            held_out = side_by_side(loss, options, held_out) or held_out
     unused = next((line for line in train.account.questions if isinstance(line, Unused)), "")
     require(method, options, train.examples, ", ".join(config.data.path), unused)
     return train, held_out, notices
 
 
 def require(method: Method, options: Any, examples: Sequence[Example], name: str, unused: str = "") -> None:
-    """Raise UserError if no record has what the method needs. `unused` says of a column how it could be used."""
+    """Raise UserError if no record has what the method needs. `unused` is a hint about an unused column."""
     assert method.loss is not None
-    if any(not isinstance(method.loss.select_responses(_untokenised(e), options), str) for e in examples):
+    if _any_usable(method.loss, options, examples):
         return
     first = _untokenised(examples[0])
     reason = method.loss.select_responses(first, options)
     others = [other.name for other in methods.METHODS.values() if _takes(other, first)]
-    named = ", ".join(others[:5]) + (t(" and {n:,} more", len(others) - 5) if len(others) > 5 else "")
+    named = ", ".join(others[:5])
+    if len(others) > 5:
+        named += t(" and {n:,} more", len(others) - 5)
     what = t(
         "no record has what {title:a} needs, {needs}: {reason}", t(method.title), t(method.needs), meaning(str(reason))
     )
-    instead = (
-        t(", or choose a method that takes these: {names}.", named) if others else t(", or see `preftune methods`.")
-    )
-    fix = (t("{unused} Or else: ", unused) if unused else "") + advice(str(reason)) + instead
+    if others:
+        instead = t(", or choose a method that takes these: {names}.", named)
+    else:
+        instead = t(", or see `preftune methods`.")
+    hint = t("{unused} Or else: ", unused) if unused else ""
+    fix = hint + advice(str(reason)) + instead
     raise UserError(what, where=first.where or name, fix=fix)
 
 
+def _any_usable(loss: RecordLoss, options: Any, examples: Sequence[Example]) -> bool:
+    return any(not isinstance(loss.select_responses(_untokenised(example), options), str) for example in examples)
+
+
 def _takes(method: Method, record: TokenizedRecord) -> bool:
-    """Whether the method, with its defaults, can train on this record."""
+    """Return whether the method can train on this record with its default options."""
     try:
         return method.loss is not None and not isinstance(method.loss.select_responses(record, method.options()), str)
     except (UserError, ValidationError):  # a score that it cannot use, or options that must be given
@@ -97,13 +113,15 @@ def _takes(method: Method, record: TokenizedRecord) -> bool:
 
 
 def _untokenised(example: Example) -> TokenizedRecord:
-    """The record with as many tokens as it has labelled steps, or one, in each response."""
-    steps = [
-        np.array([np.nan if step.label is None else step.label for step in r.steps] or [np.nan])
-        for r in example.responses
-    ]
+    """Return a record with placeholder tokens: one per labelled step of each response, and at least one."""
+    steps = []
+    for response in example.responses:
+        step_labels = [np.nan if step.label is None else step.label for step in response.steps]
+        steps.append(np.array(step_labels or [np.nan]))
     tokens = tuple(np.zeros(len(labels), dtype=np.int64) for labels in steps)
-    labels = tuple(steps) if any(r.steps for r in example.responses) else None
+    labels = None
+    if any(r.steps for r in example.responses):
+        labels = tuple(steps)
     prompt = np.zeros(1, dtype=np.int64)
     return TokenizedRecord(
         example.id, example.where, prompt, tokens, (True,) * len(tokens), step_labels=labels, **judgements(example)
@@ -111,10 +129,10 @@ def _untokenised(example: Example) -> TokenizedRecord:
 
 
 def side_by_side(loss: RecordLoss, options: Any, read: Dataset) -> Dataset | None:
-    """Rated responses in rows of their own, as one record for each prompt, where the loss can use only these."""
-    if any(not isinstance(loss.select_responses(_untokenised(one), options), str) for one in read.examples):
+    """Merge rows of single rated responses into one record per prompt, if only that makes them usable; else None."""
+    if _any_usable(loss, options, read.examples):
         return None
     examples = together(read.examples)
-    if examples is None or all(isinstance(loss.select_responses(_untokenised(one), options), str) for one in examples):
+    if examples is None or not _any_usable(loss, options, examples):
         return None
     return replace(read, examples=tuple(examples))
