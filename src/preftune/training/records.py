@@ -1,6 +1,6 @@
 """Offline training (SFT, DPO, reward modeling and others) on fixed records: tokenize, step, evaluate, save.
 
-`set_up_run` reads the data and loads the models. `Loop.run` takes steps from `RecordSteps` and writes checkpoints.
+`set_up_run` reads the data and loads the models. `TrainingLoop.run` takes steps from `OfflineSteps` and saves them.
 `Learner.step` computes the method's loss and gradient, and updates the weights.
 """
 

@@ -1,4 +1,4 @@
-"""RL environments and tool calling: loaded once per run, with a `Session` for each conversation (episode).
+"""RL environments and tool calling: loaded once per run, with an `EnvironmentSession` for each conversation.
 
 An environment is a class. It can have
 
