@@ -320,6 +320,11 @@ def test_a_rollout_in_which_every_response_is_masked_is_reported(tmp_path: Path,
     settings = (f"judge={tmp_path}/length.py:rule", "rollout.max_new_tokens=1", "max_steps=1")
     (row,) = small.trained(place, tmp_path / "masked", "grpo", *settings, "method.missing_eos=mask")
     assert (row["finished"], row["grad_norm"]) == (0, 0)
-    assert "Raise rollout.max_new_tokens" in capfd.readouterr().err
+    assert row["equal_scores"] < 1, "the scores differ, so only the mask keeps the weights from changing"
+    output = capfd.readouterr().err
+    assert "Raise rollout.max_new_tokens" in output
+    assert "No weight changed: the gradient was zero in every step." in output
     small.trained(place, tmp_path / "kept", "grpo", *settings, "method.missing_eos=keep")
-    assert "Raise rollout.max_new_tokens" not in capfd.readouterr().err
+    output = capfd.readouterr().err
+    assert "Raise rollout.max_new_tokens" not in output
+    assert NOTHING not in output

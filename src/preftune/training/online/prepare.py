@@ -164,6 +164,8 @@ class OnlineRun(PreparedRun):
             if not steps.phase.scores_differed:
                 start = t("The judge taught nothing" if steps.phase.moved else "No weight changed")
                 say(t("[bold yellow]{start}: {why}[/bold yellow]", start, t(EQUAL_SCORES)))
+            elif not steps.phase.moved:
+                say(t("[bold yellow]No weight changed: the gradient was zero in every step.[/bold yellow]"))
         critic = ""
         if self.learner.actor.has_values:
             critic = t(", {output}/{critic} its critic", self.config.output, CRITIC)
