@@ -30,6 +30,7 @@ from preftune.data.prompt_groups import find_questions, first_question
 from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.language import listed, t
+from preftune.runs.begun import ResumeState
 from preftune.runs.card import is_ours
 from preftune.runs.directory import FINAL
 from preftune.runs.durable import replace_file
@@ -105,16 +106,15 @@ def recorded_split_rule(run: RunManifest) -> SplitRule:
     return int(run.config["seed"]) if run.rules == 1 else "prompt"
 
 
-def choose_split_rule(config: RunConfig) -> SplitRule:
+def choose_split_rule(config: RunConfig, resume: ResumeState | None = None) -> SplitRule:
     """Return the split rule of a run.
 
     A resumed run keeps its rule. A new run takes that of its sweep, to stay comparable with the other runs, or that of
     its starting model, which another rule would evaluate on prompts that it was trained on.
     """
-    output = Path(config.output)
-    begun = None if config.restart else read_manifest(output)
-    if begun is not None:
-        return recorded_split_rule(begun)
+    resume = resume or ResumeState.read(config)
+    if resume.manifest is not None:
+        return recorded_split_rule(resume.manifest)
     if config.eval_data is not None or not config.eval_fraction:
         return DEFAULT_RULE
     if sibling := _find_sweep_sibling(config):
@@ -172,6 +172,7 @@ def read_splits(
     every_row: bool = False,
     images: bool = False,
     reads: Callable[[str], bool] = lambda column: False,
+    resume: ResumeState | None = None,
 ) -> Splits:
     """Read both splits of a run: from `data` and `eval_data`, or by holding out prompts of `data`.
 
@@ -179,7 +180,8 @@ def read_splits(
     uses unchanged. A resumed run reads its files as it originally did, unless the user sets other columns or another
     format.
     """
-    manifest = None if config.restart else read_manifest(Path(config.output))
+    resume = resume or ResumeState.read(config)
+    manifest = resume.manifest
     if config.facts and config.data.template == "none":
         raise UserError(
             "facts stand in a system turn, and data.template=none makes no turns",
@@ -201,7 +203,7 @@ def read_splits(
         held_out_sets = read_sets(config.eval_data, read_as=_as_before(manifest, config, "eval_data"))
         held_out, notices = _mixed(held_out_sets, config.eval_data, "Held-out records")
     elif config.eval_fraction:
-        rule = choose_split_rule(config)
+        rule = choose_split_rule(config, resume)
         sets, held_out = _hold_out(sets, config.eval_fraction, rule)
         if manifest is None and rule != DEFAULT_RULE:
             text = (

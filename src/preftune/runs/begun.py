@@ -9,6 +9,7 @@ import json
 import math
 import os
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -69,6 +70,30 @@ COLUMNS = frozenset({"data.columns", "data.format", "eval_data.columns", "eval_d
 Config = TypeVar("Config", bound=RunConfig)
 
 
+@dataclass(frozen=True)
+class ResumeState:
+    """How the run in an output directory began. `Job` reads it once, under the directory lock, and passes it on.
+
+    Functions with an optional `resume` parameter read it themselves if it is omitted. That suits `preftune check` and
+    `preftune plan`, which take no lock and write nothing.
+    """
+
+    manifest: RunManifest | None = None
+    """The `run.json` of the run to resume; None for a new run, and with `restart=true`."""
+
+    @classmethod
+    def read(cls, config: RunConfig) -> ResumeState:
+        """Read the state from the config's output directory. Raises UserError for an invalid `run.json`."""
+        if config.restart:
+            return cls()
+        return cls(read_manifest(Path(config.output)))
+
+    @property
+    def has_legacy_rules(self) -> bool:
+        """Whether the run began in a release until 82972ff, which gave no chat template to a model without one."""
+        return self.manifest is not None and self.manifest.rules == 1
+
+
 def given(config: BaseModel) -> tuple[str, ...]:
     """Return the dotted names of the settings that the user set explicitly."""
     return tuple(name for name, _ in flat(config.model_dump(mode="json", exclude_unset=True)))
@@ -93,12 +118,12 @@ def as_today(kind: type[RunConfig], run: RunManifest) -> RunManifest:
     return run.model_copy(update={"config": config.model_dump(mode="json")})
 
 
-def as_begun(config: Config, console: Console) -> Config:
+def as_begun(config: Config, console: Console, resume: ResumeState | None = None) -> Config:
     """Return the config with the resumed run's values for all settings that the user sets neither now nor originally.
 
     Releases until 81b9547 did not record which settings were explicit. Their runs keep every setting that is unset now.
     """
-    run = None if config.restart else read_manifest(Path(config.output))
+    run = (resume or ResumeState.read(config)).manifest
     if run is None:
         return config
     original = read_config(type(config), run)

@@ -104,11 +104,13 @@ class RunDirectory:
         *,
         may_change: Collection[str] = (),
         as_today: Callable[[RunManifest], RunManifest] = lambda run: run,
+        previous: RunManifest | None = None,
     ) -> Decision:
         """Decide whether the run `current` starts fresh, resumes the run in this directory, or is already finished.
 
         `may_change` lists the dotted config keys (or whole sections) that may differ on resume. `as_today` migrates the
-        manifest of an earlier release. Nothing is deleted.
+        manifest of an earlier release. `previous` is this directory's manifest, if the caller has already read it under
+        the lock. Nothing is deleted.
 
         Raises UserError if the directory holds a run and `mode` is "never", if it holds none and `mode` is "require",
         or if the config, the data or the model changed. The error names each change.
@@ -126,7 +128,7 @@ class RunDirectory:
         )
         if mode == "never":
             raise self._refusal("resume=never, but this directory holds a run", move_away)
-        previous = self.manifest()
+        previous = previous or self.manifest()
         if previous is None:
             what = t(
                 "it holds {files} but no {file}, so it is not known what was trained here", ", ".join(here), RUN_FILE

@@ -17,7 +17,7 @@ from rich.console import Console
 from preftune.config.run import RunConfig
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.begun import COLUMNS, MAY_CHANGE, as_today, changed_to_go_on, given
+from preftune.runs.begun import COLUMNS, MAY_CHANGE, ResumeState, as_today, changed_to_go_on, given
 from preftune.runs.callbacks import Callbacks, Moment
 from preftune.runs.checkpoint import saved_steps
 from preftune.runs.directory import CHECKPOINTS, FINAL, RunDirectory
@@ -34,7 +34,7 @@ class Job:
     """Context manager that locks the output directory for this process and turns signals into a graceful stop.
 
     While `stop.patient` is False, a signal raises Stopped immediately: set it to True before work that must be saved.
-    In a distributed run, only rank 0 has a `directory` and prints.
+    In a distributed run, only rank 0 has a `directory` and prints. `resume_state` describes the run that it holds.
     """
 
     def __init__(self, config: RunConfig, console: Console) -> None:
@@ -61,6 +61,8 @@ class Job:
             self.trackers = stack.enter_context(Trackers(report_to, self.output, self._warn))
             self.callbacks = Callbacks(self.config.callbacks)
             self.directory = stack.enter_context(RunDirectory(self.output)) if self.world.first else None
+            # Only under the lock can no other process change the manifest, so all ranks use what rank 0 reads now.
+            self.resume_state = self.world.share_result(lambda: ResumeState.read(self.config))
             self._stack = stack.pop_all()
         return self
 
@@ -118,7 +120,7 @@ class Job:
                 split=split,
             )
             migrate = partial(as_today, type(self.config))
-            previous = self.directory.manifest()
+            previous = self.resume_state.manifest
             extending: set[str] = set()
             if can_grow and previous:
                 extending = changed_to_go_on(self.config, migrate(previous).config)
@@ -126,7 +128,7 @@ class Job:
             if previous and (previous.read_as or counts_tokens):  # the records themselves are compared
                 may_change |= COLUMNS
             decision = self.directory.decide_resume(
-                current, self.config.resume, may_change=may_change, as_today=migrate
+                current, self.config.resume, may_change=may_change, as_today=migrate, previous=previous
             )
             finished = decision == "finished" and self.directory.final.is_dir() and not extending
             if extending:

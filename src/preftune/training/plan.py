@@ -30,7 +30,7 @@ from preftune.models.layout import probe_trees, require_divisible
 from preftune.models.lora import Adapter
 from preftune.models.policy import LanguageModel
 from preftune.models.vision import reads_images
-from preftune.runs.begun import MAY_CHANGE
+from preftune.runs.begun import MAY_CHANGE, ResumeState
 from preftune.runs.device import compute_dtype, find_device, memory
 from preftune.runs.distributed import require_groups
 from preftune.runs.progress import clock
@@ -336,8 +336,9 @@ def plan(name: str, config: RunConfig, machine: Machine | None, console: Console
 def _tokenised(name: str, config: RunConfig) -> list[TokenizedRecord]:
     loss = find(name).loss
     assert loss is not None
-    tokenizer = training_tokenizer(load.locate(config.model), config)
-    train = read_splits(config, images=True).train
+    resume = ResumeState.read(config)
+    tokenizer = training_tokenizer(load.locate(config.model), config, resume)
+    train = read_splits(config, images=True, resume=resume).train
     return tokenise(train, tokenizer, loss, config.method, config.max_length, on_error=config.data.on_error).tokenized
 
 

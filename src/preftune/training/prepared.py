@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +21,7 @@ from preftune.data.records import Example
 from preftune.language import plural, t
 from preftune.methods import configured, find
 from preftune.methods.method import Method
-from preftune.runs.begun import as_begun
+from preftune.runs.begun import ResumeState, as_begun
 from preftune.runs.callbacks import Callbacks
 from preftune.runs.device import about_products
 from preftune.runs.directory import FINAL
@@ -60,21 +61,27 @@ class PreparedRun(ABC):
         """Train to the end, resuming the run in the job's folder if there is one. Raises Stopped after a signal."""
 
 
-def prepare(name: str, config: RunConfig, world: Processes) -> PreparedRun:
+def prepare(name: str, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> PreparedRun:
     """Read the data and load what the run needs. Raises UserError for every error detectable before training."""
     method = configured(name, lambda key: getattr(config, key, None))
     kind = resolve_name(method.prepare) if isinstance(method.prepare, str) else method.prepare
-    run: PreparedRun = kind(method, config, world)
+    run: PreparedRun
+    if resume is not None and "resume" in inspect.signature(kind).parameters:
+        run = kind(method, config, world, resume=resume)
+    else:  # a custom run needs to accept only these three arguments
+        run = kind(method, config, world)
     return run
 
 
 def train(name: str, config: RunConfig, console: Console) -> None:
     """Train to the end, or raise Stopped after a signal. Repeating the call resumes the run."""
-    config = as_begun(config, console)
     with Job(config, console) as job:
-        run = prepare(name, config, job.world)
+        resume = job.resume_state
+        # Entering the job uses only settings that may change on resume, so the others can be restored under its lock.
+        job.config = config = as_begun(config, job.console, resume)
+        run = prepare(name, config, job.world, resume)
         _introduce(name, config, run, job.world, job.console)
-        split_rule = choose_split_rule(config)
+        split_rule = choose_split_rule(config, resume)
         if job.begin(
             name,
             {**run.hashes, **own_code(name, config)},

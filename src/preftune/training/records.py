@@ -26,6 +26,7 @@ from preftune.methods import Method
 from preftune.models.policy import RewardModel
 from preftune.models.save import save_model
 from preftune.models.values import fit_normaliser
+from preftune.runs.begun import ResumeState
 from preftune.runs.directory import FINAL, HELD_OUT_FILE
 from preftune.runs.distributed import Processes
 from preftune.runs.durable import explained, replace_file
@@ -50,8 +51,8 @@ class RecordRun(PreparedRun):
 
     can_grow = counts_tokens = True
 
-    def __init__(self, method: Method, config: RunConfig, world: Processes) -> None:
-        self.setup = setup = set_up(method, config, world)
+    def __init__(self, method: Method, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> None:
+        self.setup = setup = set_up(method, config, world, resume)
         self.notices = setup.notices
         self.model_hash = setup.model_hash
         self.example = as_read(setup.tokenizer, setup.train.tokenized[0])

@@ -21,19 +21,21 @@ from preftune.data.tables.columns import Columns, as_option
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods import Method, RecordLoss
+from preftune.runs.begun import ResumeState
 from preftune.runs.checkpoint import read_state, saved_steps, step_path
 from preftune.runs.directory import CHECKPOINTS
-from preftune.runs.manifest import read_manifest
 from preftune.training.usable import read_records
 
 
-def require_same_records(method: Method, config: RunConfig, tokenizer: ChatTokenizer, read: Dataset) -> None:
+def require_same_records(
+    method: Method, config: RunConfig, tokenizer: ChatTokenizer, read: Dataset, resume: ResumeState | None = None
+) -> None:
     """Raise UserError unless the resumed run's completed steps have as many tokens as its checkpoint recorded.
 
     The error names the columns that restore the original records. Newer runs store a hash of their records instead.
     """
-    manifest = None if config.restart else read_manifest(Path(config.output))
-    if manifest is None or manifest.read_as:
+    resume = resume or ResumeState.read(config)
+    if resume.manifest is None or resume.manifest.read_as:
         return
     folder = Path(config.output) / CHECKPOINTS
     checkpoints = saved_steps(folder)
@@ -51,7 +53,7 @@ def require_same_records(method: Method, config: RunConfig, tokenizer: ChatToken
     remedy = t("Undo what changed in the data")
     candidates = [columns for line in read.account.questions for columns in getattr(line, "options", ())]
     for columns in candidates:
-        if _tokens(_read(method, config, tokenizer, columns), config, done) == recorded_tokens:
+        if _tokens(_read(method, config, tokenizer, columns, resume), config, done) == recorded_tokens:
             remedy = t(
                 "An earlier release read the table in another way. To go on so, add {option}", as_option(columns)
             )
@@ -66,12 +68,14 @@ def _tokens(records: Sequence[TokenizedRecord], config: RunConfig, done: int) ->
     return sum(records[number].tokens for step, _ in chosen for number in step)
 
 
-def _read(method: Method, config: RunConfig, tokenizer: ChatTokenizer, columns: Columns) -> Sequence[TokenizedRecord]:
+def _read(
+    method: Method, config: RunConfig, tokenizer: ChatTokenizer, columns: Columns, resume: ResumeState
+) -> Sequence[TokenizedRecord]:
     """Read and tokenize the training records with these columns. Return none if that fails."""
     config = config.model_copy(update={"data": config.data.model_copy(update={"columns": dict(columns)})})
     assert method.loss is not None
     with suppress(UserError):
-        data = read_records(method, config)[0]
+        data = read_records(method, config, resume)[0]
         return tokenise(data, tokenizer, method.loss, config.method, config.max_length, on_error="skip").tokenized
     return ()
 

@@ -28,9 +28,9 @@ from preftune.models.layout import require_divisible
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.vision import prove_images
+from preftune.runs.begun import ResumeState
 from preftune.runs.device import compute_dtype, seed_everything
 from preftune.runs.distributed import Processes
-from preftune.runs.manifest import read_manifest
 from preftune.training.learner import Learner
 from preftune.training.memory import adapter_fits
 from preftune.training.reference import RunningAverage, make_reference
@@ -88,24 +88,24 @@ def require_whole_images(config: RunConfig, images: Sequence[PromptImages | None
         raise UserError("processes can share texts, but no images", where="sequence_parallel", fix="Leave it out.")
 
 
-def training_tokenizer(source: load.ModelSource, config: RunConfig) -> ChatTokenizer:
+def training_tokenizer(source: load.ModelSource, config: RunConfig, resume: ResumeState | None = None) -> ChatTokenizer:
     """Load the tokenizer of the model to train, with the chat template and prompt format of the config."""
     data = config.data
-    run = None if config.restart else read_manifest(Path(config.output))
+    resume = resume or ResumeState.read(config)
     tokenizer = load.load_tokenizer(
         source, chat_template=config.chat_template, plain_prompts=data.template, system=data.system
     )
-    if run and run.rules == 1 and not tokenizer.has_template:
+    if resume.has_legacy_rules and not tokenizer.has_template:
         tokenizer.keep_plain_prompts()
     return tokenizer
 
 
-def find_model(config: RunConfig) -> tuple[load.ModelSource, ChatTokenizer]:
+def find_model(config: RunConfig, resume: ResumeState | None = None) -> tuple[load.ModelSource, ChatTokenizer]:
     """Locate the model to train and load its tokenizer. Raises UserError for an unusable model or reference model."""
     source = load.locate(config.model)
     if config.sequence_parallel > 1:
         require_divisible(source, config.sequence_parallel)
-    tokenizer = training_tokenizer(source, config)
+    tokenizer = training_tokenizer(source, config, resume)
     if config.reference:
         load.require_same_tokens(load.locate(config.reference), tokenizer, "reference model")
     return source, tokenizer
@@ -187,18 +187,19 @@ def other_inputs(config: RunConfig) -> dict[str, str]:
     return hashes
 
 
-def set_up(method: Method, config: RunConfig, world: Processes) -> Setup:
+def set_up(method: Method, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> Setup:
     """Read and tokenize the data, then load the models. Raises UserError for every error detectable before training."""
     assert method.loss is not None
     loss = method.loss
     uses_reference = method.reference(config.method)
     require_settings(loss, config, uses_reference)
-    train_read, held_read, notices = read_records(method, config)
-    source, tokenizer = find_model(config)
+    resume = resume or ResumeState.read(config)
+    train_read, held_read, notices = read_records(method, config, resume)
+    source, tokenizer = find_model(config, resume)
     template_notices = tokenizer.learn_template(train_read.examples)
     encode = partial(tokenise, tokenizer=tokenizer, loss=loss, options=config.method, max_length=config.max_length)
     train = encode(train_read, on_error=config.data.on_error)
-    require_same_records(method, config, tokenizer, train)
+    require_same_records(method, config, tokenizer, train, resume)
     records = list(train.tokenized)
     held_out = None
     if held_read:

@@ -22,6 +22,7 @@ from preftune.data.tables.questions import Unused
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods import Method, RecordLoss
+from preftune.runs.begun import ResumeState
 
 _FIRST_ROWS = 100
 _LARGEST = 100 << 20
@@ -48,7 +49,9 @@ def require_usable(method: Method, config: RunConfig) -> None:
         read_records(method, config)
 
 
-def read_records(method: Method, config: RunConfig) -> tuple[Dataset, Dataset | None, list[str]]:
+def read_records(
+    method: Method, config: RunConfig, resume: ResumeState | None = None
+) -> tuple[Dataset, Dataset | None, list[str]]:
     """Return the training records and the held-out records as the method reads them, and notices for the user.
 
     Raises UserError if the method can use none of them.
@@ -56,7 +59,7 @@ def read_records(method: Method, config: RunConfig) -> tuple[Dataset, Dataset | 
     assert method.loss is not None
     loss = method.loss
     options = config.method
-    splits = read_splits(config, images=True)
+    splits = read_splits(config, images=True, resume=resume)
     train = splits.train
     held_out = splits.held_out
     notices = [*splits.notices, *describe_leaks(splits, config.model)]

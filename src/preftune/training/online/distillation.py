@@ -27,6 +27,7 @@ from preftune.methods.responses import keep_best
 from preftune.models import load
 from preftune.models.comparison import TopTokens
 from preftune.models.policy import LanguageModel
+from preftune.runs.begun import ResumeState
 from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
 from preftune.sampling.agreement import response_logps
@@ -60,9 +61,11 @@ class DistillationRun(OnlineRun):
 
     config: DistillationConfig
 
-    def __init__(self, method: Method, config: DistillationConfig, world: Processes) -> None:
+    def __init__(
+        self, method: Method, config: DistillationConfig, world: Processes, resume: ResumeState | None = None
+    ) -> None:
         require_teacher(config)
-        super().__init__(method, config, world)
+        super().__init__(method, config, world, resume)
         if is_sharded(self.learner.actor):
             fix = "Set shard=none, or train LoRA adapters."
             what = "distillation reads the whole output layer of the model, and here each process holds a part of it"

@@ -28,6 +28,7 @@ from preftune.models import load
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.scoring import scoring_of
 from preftune.models.vision import prove_images
+from preftune.runs.begun import ResumeState
 from preftune.runs.device import compute_dtype, seed_everything
 from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
@@ -69,20 +70,28 @@ class OnlineRun(PreparedRun):
 
     can_grow = True
 
-    def __init__(self, method: Method, config: OnlineConfig, world: Processes) -> None:
+    def __init__(
+        self, method: Method, config: OnlineConfig, world: Processes, resume: ResumeState | None = None
+    ) -> None:
         assert method.policy_gradient is not None
         self.method = method
         self.policy_gradient = method.policy_gradient
         self.config = config
         self.world = world
         require_settings(method, config)
+        resume = resume or ResumeState.read(config)
         # vLLM reads images only in prompts, not in the later turns of a conversation.
         images = not (config.environment or config.tools) or config.rollout.engine is not EngineName.vllm
         splits = read_splits(
-            config, prompts=not config.reads_responses, every_row=config.every_row, images=images, reads=config.reads
+            config,
+            prompts=not config.reads_responses,
+            every_row=config.every_row,
+            images=images,
+            reads=config.reads,
+            resume=resume,
         )
         self.learns_from = splits.train.examples
-        self.source, self.tokenizer = find_model(config)
+        self.source, self.tokenizer = find_model(config, resume)
         critic = None
         critic_notices: list[str] = []
         if self.policy_gradient.critic:
@@ -110,7 +119,7 @@ class OnlineRun(PreparedRun):
         self.judges = open_judges(config, self.compute, world.device, trial, all_prompts)
         pretraining = None
         if config.pretraining:
-            pretraining, pretraining_hashes = read_pretraining(config, self.source, self.tokenizer)
+            pretraining, pretraining_hashes = read_pretraining(config, self.source, self.tokenizer, resume)
             hashes |= pretraining_hashes
         prompt_images = [
             images_of(self.tokenizer.encode_prompt(example.prompt, example.tools)) for example in all_prompts
@@ -320,7 +329,7 @@ def answered(prompt: Example, tokenizer: ChatTokenizer, environment: Environment
 
 
 def read_pretraining(
-    config: OnlineConfig, source: load.ModelSource, tokenizer: ChatTokenizer
+    config: OnlineConfig, source: load.ModelSource, tokenizer: ChatTokenizer, resume: ResumeState | None = None
 ) -> tuple[Pretraining, dict[str, str]]:
     """Return the PPO-ptx records and their files' hashes. They are rendered like the prompts unless configured."""
     section = config.pretraining
@@ -328,7 +337,7 @@ def read_pretraining(
     overrides = {name: getattr(section.data, name) for name in ("template", "system") if section.data.changed(name)}
     if overrides:
         overridden = config.model_copy(update={"data": config.data.model_copy(update=overrides)})
-        tokenizer = training_tokenizer(source, overridden)
+        tokenizer = training_tokenizer(source, overridden, resume)
     data = read(section.data)
     assert SFT.loss is not None
     require(SFT, SFT.options(), data.examples, "pretraining.data")

@@ -20,12 +20,12 @@ from preftune.methods import Method
 from preftune.methods.rounds import RoundsConfig
 from preftune.models import load
 from preftune.models.open import open_policy
+from preftune.runs.begun import ResumeState
 from preftune.runs.card import write_card
 from preftune.runs.device import compute_dtype
 from preftune.runs.directory import CHANGE_FILE, FINAL
 from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
-from preftune.runs.manifest import read_manifest
 from preftune.training.check import Line, prompt_as_read
 from preftune.training.prepared import PreparedRun
 from preftune.training.rounds.rounds import Rounds, training_config
@@ -35,17 +35,18 @@ from preftune.training.setup import find_model, other_inputs, usable_prompts, wi
 class RoundsRun(PreparedRun):
     """An iterated run. Prompts, judge and settings are validated before the first round."""
 
-    def __init__(self, method: Method, config: RoundsConfig, world: Processes) -> None:
+    def __init__(
+        self, method: Method, config: RoundsConfig, world: Processes, resume: ResumeState | None = None
+    ) -> None:
+        resume = resume or ResumeState.read(config)
         self.method = method
         self.config = config
         self.device = world.device
-        splits = read_splits(config, prompts=True, every_row=config.every_row, reads=config.reads)
+        splits = read_splits(config, prompts=True, every_row=config.every_row, reads=config.reads, resume=resume)
         training_config(config, config.model, Path("selected.jsonl"), Path(config.output))
-        self.source, self.tokenizer = find_model(config)
+        self.source, self.tokenizer = find_model(config, resume)
         self.prompts, self.held_out, notices = usable_prompts(splits, self.tokenizer, config)
-        manifest = None if config.restart else read_manifest(Path(config.output))
-        legacy = manifest is not None and manifest.rules == 1
-        if self.tokenizer.keeps_plain_prompts and not legacy:
+        if self.tokenizer.keeps_plain_prompts and not resume.has_legacy_rules:
             # Make it explicit: a round could not always infer it from the selected responses alone.
             data = config.data.model_copy(update={"template": "none"})
             self.config = config = config.model_copy(update={"data": data})
