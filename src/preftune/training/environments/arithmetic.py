@@ -37,7 +37,7 @@ def _value(node: ast.expr) -> int | float:
         raise ValueError("only numbers, parentheses and + - * / // % ** are allowed")
     left = _value(node.left)
     right = _value(node.right)
-    digits = 0
+    digits: float = 0
     if isinstance(node.op, ast.Pow):
         digits = len(str(left)) * abs(right)
     if digits > MOST_DIGITS or len(str(left)) > MOST_DIGITS:
