@@ -1,7 +1,8 @@
-"""Prepare a run of any method, then check or train it."""
+"""Entry points of training: prepare a run of any method, then check or train it."""
 
 from __future__ import annotations
 
+import inspect
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +21,7 @@ from preftune.data.records import Example
 from preftune.language import plural, t
 from preftune.methods import configured, find
 from preftune.methods.method import Method
-from preftune.runs.begun import as_begun
+from preftune.runs.begun import ResumeState, as_begun
 from preftune.runs.callbacks import Callbacks
 from preftune.runs.device import about_products
 from preftune.runs.directory import FINAL
@@ -31,12 +32,12 @@ from preftune.training.check import Line, show
 
 
 class PreparedRun(ABC):
-    """A run whose config, data and judges were checked. Each way to train has its own; `Method.prepare` names it."""
+    """A run whose config, data and judges are validated. Each kind of training subclasses it; see `Method.prepare`."""
 
     can_grow: ClassVar[bool] = False
-    """Whether a run may be continued with more `epochs` or `max_steps` than it had."""
+    """Whether a run may be resumed with more `epochs` or `max_steps`."""
     notices: Sequence[str] = ()
-    """Lines for the user."""
+    """Notices to print for the user."""
     example: Text | None = None
     """A record or a prompt as the model reads it."""
     hashes: Mapping[str, str]
@@ -44,37 +45,43 @@ class PreparedRun(ABC):
     read_as: Mapping[str, Any] = {}
     """How each file was read, with a hash of its records."""
     counts_tokens: ClassVar[bool] = False
-    """Whether it compares the tokens of its steps with those that it recorded."""
+    """Whether the run verifies its records on resume by comparing token counts."""
     judgements: Mapping[str, str] | None = None
-    """Those of people in the data, by feedback project."""
+    """The human annotations in the data, by feedback project."""
     model_hash: str
     learns_from: Sequence[Example] = ()
-    """The records to train on, as they were read."""
+    """The training records before tokenization."""
 
     @abstractmethod
     def check(self) -> Iterator[Line]:
-        """What must hold before the first step, in the order in which the run depends on it."""
+        """Yield the results of the preflight checks, in dependency order."""
 
     @abstractmethod
     def train(self, job: Job) -> None:
-        """Train to the end, from where the run in the job's folder is. Raises Stopped after a signal."""
+        """Train to the end, resuming the run in the job's folder if there is one. Raises Stopped after a signal."""
 
 
-def prepare(name: str, config: RunConfig, world: Processes) -> PreparedRun:
-    """Read the data and load what the run needs. Raises UserError for every mistake that can be found now."""
+def prepare(name: str, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> PreparedRun:
+    """Read the data and load what the run needs. Raises UserError for every error detectable before training."""
     method = configured(name, lambda key: getattr(config, key, None))
     kind = resolve_name(method.prepare) if isinstance(method.prepare, str) else method.prepare
-    run: PreparedRun = kind(method, config, world)
+    run: PreparedRun
+    if resume is not None and "resume" in inspect.signature(kind).parameters:
+        run = kind(method, config, world, resume=resume)
+    else:  # a custom run needs to accept only these three arguments
+        run = kind(method, config, world)
     return run
 
 
 def train(name: str, config: RunConfig, console: Console) -> None:
-    """Train to the end, or raise Stopped after a signal; the same call continues from there."""
-    config = as_begun(config, console)
+    """Train to the end, or raise Stopped after a signal. Repeating the call resumes the run."""
     with Job(config, console) as job:
-        run = prepare(name, config, job.world)
+        resume = job.resume_state
+        # Entering the job uses only settings that may change on resume, so the others can be restored under its lock.
+        job.config = config = as_begun(config, job.console, resume)
+        run = prepare(name, config, job.world, resume)
         _introduce(name, config, run, job.world, job.console)
-        split_rule = choose_split_rule(config)
+        split_rule = choose_split_rule(config, resume)
         if job.begin(
             name,
             {**run.hashes, **own_code(name, config)},
@@ -93,14 +100,14 @@ def train(name: str, config: RunConfig, console: Console) -> None:
 
 
 def own_code(name: str, config: RunConfig) -> dict[str, str]:
-    """Hashes of the files with the user's own method and functions: what a run must find when it goes on."""
-    words = (name, *(getattr(config, key, None) for key in OWN_FUNCTIONS))
-    return {word: file_hash(word) for word in words if word and is_code(word)}
+    """Return the hashes of the files with a custom method or custom functions, which must not change on resume."""
+    specs = (name, *(getattr(config, key, None) for key in OWN_FUNCTIONS))
+    return {spec: file_hash(spec) for spec in specs if spec and is_code(spec)}
 
 
 def check(name: str, config: RunConfig, console: Console) -> bool:
-    """`preftune check`: print a line for everything that must hold; True if all of it does."""
-    alone = "WORLD_SIZE" not in os.environ  # then it looks at what one process could do
+    """Run `preftune check`: print the result of every preflight check, and return whether all passed."""
+    alone = "WORLD_SIZE" not in os.environ  # then only what a single process can do is checked
     world = Processes.join(config.device, 1 if alone else config.sequence_parallel)
     if config.threads:
         torch.set_num_threads(config.threads)
@@ -122,18 +129,20 @@ def _introduce(name: str, config: RunConfig, run: PreparedRun, world: Processes,
 
 
 def without_effect(method: Method, config: RunConfig) -> list[str]:
-    """A line for each reason why settings have no effect in this run."""
+    """Return a warning for each group of settings that has no effect in this run."""
     lines = []
     for section, prefix, names, why in _rules(method, config):
-        if changed := [f"`{prefix}{name}`" for name in names if section.changed(name)]:
-            lines.append(
-                plural("{names} has no effect {why}.", "{names} have no effect {why}.", ", ".join(changed), t(why), n=len(changed))
-            )
+        changed = [f"`{prefix}{name}`" for name in names if section.changed(name)]
+        if not changed:
+            continue
+        joined = ", ".join(changed)
+        line = plural("{names} has no effect {why}.", "{names} have no effect {why}.", joined, t(why), n=len(changed))
+        lines.append(line)
     return lines
 
 
 def _rules(method: Method, config: RunConfig) -> Iterator[tuple[Section, str, Sequence[str], str]]:
-    """Sections with the beginning of their keys, names of settings, and why these have no effect."""
+    """Yield (config section, key prefix, setting names, reason) for the settings that this run ignores."""
     evaluates = config.eval_data is not None or config.eval_fraction > 0
     if not config.report_to:
         yield config, "", ("run_name", "project"), "without `report_to`"
@@ -151,6 +160,13 @@ def _rules(method: Method, config: RunConfig) -> Iterator[tuple[Section, str, Se
     if judge is not None and judge.safety is None:
         yield judge, "judge.", ("safety_threshold",), "without `judge.safety`"
     one_step = rollout is not None and rollout.prompts in (None, config.prompts_per_step)
-    if method.policy_gradient is not None and one_step and config.method.passes == 1 and config.method.old_logprobs != "rollout":
-        why = "where a rollout makes only one step: the policy is still the one that sampled, so there is nothing to clip"
+    if (
+        method.policy_gradient is not None
+        and one_step
+        and config.method.passes == 1
+        and config.method.old_logprobs != "rollout"
+    ):
+        why = (
+            "where a rollout makes only one step: the policy is still the one that sampled, so there is nothing to clip"
+        )
         yield config.method, "method.", ("clip", "clip_high", "dual_clip"), why
