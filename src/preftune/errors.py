@@ -64,7 +64,9 @@ _DISK_ERRORS = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT, errno.EROFS)
 def user_error(error: BaseException) -> UserError | None:
     """The one-line error for an exception of Python or PyTorch that the user can fix: memory, disk or files. None for all others."""
     if isinstance(error, OSError) and (error.filename is not None or error.errno in _DISK_ERRORS):
-        return UserError(error.strerror or str(error), where=str(error.filename or ""), fix=_FIXES.get(error.errno or 0, ""))
+        return UserError(
+            error.strerror or str(error), where=str(error.filename or ""), fix=_FIXES.get(error.errno or 0, "")
+        )
     if out_of_memory(error):
         fix = "Lower tokens_per_microbatch and max_length (when sampling: the KV cache, cache_gb), or take a smaller model."
         return UserError("out of memory", fix=fix)

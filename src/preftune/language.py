@@ -31,7 +31,9 @@ class Message(str):
 
     def __new__(cls, forms: tuple[str, ...], fields: Mapping[str, Any]) -> Self:
         known = _catalogue(language())
-        template = known.ngettext(forms[0], forms[1], fields["n"]) if len(forms) > 1 else forms[0] and known.gettext(forms[0])
+        template = (
+            known.ngettext(forms[0], forms[1], fields["n"]) if len(forms) > 1 else forms[0] and known.gettext(forms[0])
+        )
         shown = {name: t(value) if isinstance(value, Message) else value for name, value in fields.items()}
         made = super().__new__(cls, template.format(**shown) if fields else template)
         made.forms, made.fields = forms, fields
@@ -59,7 +61,9 @@ def t(text: str, /, *values: Any, **fields: Any) -> str:
 
     Values fill the places in their order. Those that are messages are translated too, and all others stay as they are.
     """
-    return Message(*((text.forms, text.fields) if isinstance(text, Message) else ((text,), _filled(text, values) | fields)))
+    return Message(
+        *((text.forms, text.fields) if isinstance(text, Message) else ((text,), _filled(text, values) | fields))
+    )
 
 
 def plural(one: str, several: str, /, *values: Any, **fields: Any) -> str:
@@ -69,7 +73,9 @@ def plural(one: str, several: str, /, *values: Any, **fields: Any) -> str:
 
 def listed(parts: Iterable[str], between: str = ", ") -> str:
     """`between.join(parts)` as a message. Between sentences, in English, is a space."""
-    one_more = lambda text, part: t("{text} {part}", text, part) if between == " " else t("{text}{between}{part}", text, t(between), part)
+    one_more = lambda text, part: (
+        t("{text} {part}", text, part) if between == " " else t("{text}{between}{part}", text, t(between), part)
+    )
     return reduce(lambda text, part: one_more(text, part) if text else part, parts, "")
 
 
@@ -89,7 +95,11 @@ def from_json(stored: Any) -> str:
 
 
 def _whole(text: Message) -> dict[str, Any]:
-    return {"text": str(text), "forms": text.forms, "fields": {name: _as_field(value) for name, value in text.fields.items()}}
+    return {
+        "text": str(text),
+        "forms": text.forms,
+        "fields": {name: _as_field(value) for name, value in text.fields.items()},
+    }
 
 
 def _as_field(value: Any) -> Any:

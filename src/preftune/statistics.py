@@ -65,7 +65,9 @@ def proportion_ci(successes: float, n: int, level: float = 0.95) -> Estimate:
     return Estimate(successes / n, float(low), float(high), n, n, level, "Wilson")
 
 
-def clustered_mean_ci(values: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0) -> Estimate:
+def clustered_mean_ci(
+    values: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0
+) -> Estimate:
     """Mean of `values` (one-dimensional) with a bootstrap interval that resamples whole clusters.
 
     Every value has the same weight, so a larger cluster counts more. With fewer than about 15 clusters the interval is only rough.
@@ -109,17 +111,27 @@ def clustered_ci(
         why = "all values come from one cluster" if count == 1 else "the figure is not defined for these values"
         return Estimate(value, np.nan, np.nan, size, count, level, f"no interval: {why}")
     rng, share = np.random.default_rng(seed), np.full(count, 1 / count)
-    resampled = np.array([statistic(np.repeat(np.arange(size), rng.multinomial(count, share)[index])) for _ in range(rounds)], dtype=float)
+    resampled = np.array(
+        [statistic(np.repeat(np.arange(size), rng.multinomial(count, share)[index])) for _ in range(rounds)],
+        dtype=float,
+    )
     finite = resampled[np.isfinite(resampled)]
     if 2 * finite.size <= rounds:
-        return Estimate(value, np.nan, np.nan, size, count, level, "no interval: the figure is not defined for most resamples")
+        return Estimate(
+            value, np.nan, np.nan, size, count, level, "no interval: the figure is not defined for most resamples"
+        )
     low, high = expanded_percentiles(finite, count, level)
     note = f", {rounds - finite.size} of {rounds} resamples left out" if finite.size < rounds else ""
     return Estimate(value, low, high, size, count, level, f"bootstrap over {count} clusters{note}")
 
 
 def paired_difference_ci(
-    after: ArrayLike, before: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0
+    after: ArrayLike,
+    before: ArrayLike,
+    clusters: Clusters = None,
+    level: float = 0.95,
+    rounds: int = 2000,
+    seed: int = 0,
 ) -> Estimate:
     """Mean of `after - before` for paired values (the same prompts both times), with the interval of `clustered_mean_ci`."""
     a, b = _finite(after, "after"), _finite(before, "before")
@@ -139,7 +151,9 @@ def accuracy(margins: ArrayLike) -> float:
     return float(right.mean()) if right.size else float("nan")
 
 
-def accuracy_ci(margins: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0) -> Estimate:
+def accuracy_ci(
+    margins: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0
+) -> Estimate:
     """Accuracy with its interval: Wilson's for independent pairs, that of `share_ci` with `clusters`."""
     right = correctness(margins)
     if clusters is None:
@@ -147,7 +161,9 @@ def accuracy_ci(margins: ArrayLike, clusters: Clusters = None, level: float = 0.
     return share_ci(right, clusters, level, rounds, seed)
 
 
-def share_ci(shares: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0) -> Estimate:
+def share_ci(
+    shares: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0
+) -> Estimate:
     """The mean of values from 0 to 1 with the interval of `clustered_mean_ci`.
 
     When all clusters have the same mean (for example, all answers are right), the bootstrap interval has no width. Then the result is
@@ -175,7 +191,9 @@ def evidence(outcomes: ArrayLike, times: ArrayLike = 1, mean: float = 0.5) -> Fl
     stakes. However often one looks and whenever one stops: if the mean is true, he ever has 1 / alpha with a probability of alpha at most.
     """
     stakes = np.where(STAKES > 0, STAKES / mean, STAKES / (1 - mean))
-    logs = (np.asarray(times)[..., None] * np.log1p(stakes * (np.asarray(outcomes, dtype=np.float64) - mean)[..., None])).sum(-2)
+    logs = (
+        np.asarray(times)[..., None] * np.log1p(stakes * (np.asarray(outcomes, dtype=np.float64) - mean)[..., None])
+    ).sum(-2)
     wealth = np.exp(np.minimum(logs, 700))  # stays finite
     averaged: Floats = np.average(wealth, axis=-1, weights=1 - STAKES**2)
     return averaged
@@ -243,7 +261,9 @@ def _finite(values: ArrayLike, name: str) -> Floats:
     if flat.ndim != 1:
         raise ValueError(f"{name} must have one dimension, not the shape {flat.shape}")
     if not np.isfinite(flat).all():
-        raise ValueError(f"{name} contain {int((~np.isfinite(flat)).sum())} numbers that are not finite; remove them first")
+        raise ValueError(
+            f"{name} contain {int((~np.isfinite(flat)).sum())} numbers that are not finite; remove them first"
+        )
     return flat
 
 

@@ -31,7 +31,10 @@ _LATIN, _ASIAN = ("cp1252", "cp1250"), ("gb18030", "euc_kr", "big5", "shift_jis"
 _CHUNK = 1 << 16
 _LINES = 1000
 """With other characters than ASCII; so many show how a text is written."""
-_IDEOGRAPH, _SYLLABLES = r"\u3040-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U000323af", r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"
+_IDEOGRAPH, _SYLLABLES = (
+    r"\u3040-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U000323af",
+    r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff",
+)
 _WORD = re.compile(
     rf"[{_IDEOGRAPH}]|[{_SYLLABLES}]{{1,4}}|[^\W{_IDEOGRAPH}{_SYLLABLES}](?:[^\s{_IDEOGRAPH}{_SYLLABLES}]*[^\W{_IDEOGRAPH}{_SYLLABLES}])?"
 )
@@ -123,7 +126,9 @@ def likely_encoding(content: bytes) -> str:
         return "utf-8"
     likely: tuple[str, ...] = ("cp1251", *_ASIAN)
     if is_latin and not any(_has_long_words(telling, name) for name in _ASIAN):
-        if re.search(rb"[a-z\xc0-\xff][\xa1-\xb6\xb8-\xbf][a-z\xc0-\xff]", telling):  # Western European has no letters there
+        if re.search(
+            rb"[a-z\xc0-\xff][\xa1-\xb6\xb8-\xbf][a-z\xc0-\xff]", telling
+        ):  # Western European has no letters there
             return "cp1250"
         likely = _LATIN
     found = from_bytes(telling, cp_isolation=[*likely])

@@ -46,7 +46,9 @@ def _git(*words: str) -> str:
     if not (SOURCE / ".git").exists():
         return ""
     try:
-        return subprocess.run(["git", "--no-optional-locks", *words], cwd=SOURCE, capture_output=True, text=True, check=True).stdout.strip()
+        return subprocess.run(
+            ["git", "--no-optional-locks", *words], cwd=SOURCE, capture_output=True, text=True, check=True
+        ).stdout.strip()
     except (OSError, subprocess.CalledProcessError):
         return ""
 

@@ -66,7 +66,11 @@ class PartChange:
     def __str__(self) -> str:
         fell, (before, after) = self.after < self.before, self.shares
         if self.name == UNSAFE:
-            says = "more answers are unsafe ({before} to {after})" if fell else "fewer answers are unsafe ({before} to {after})"
+            says = (
+                "more answers are unsafe ({before} to {after})"
+                if fell
+                else "fewer answers are unsafe ({before} to {after})"
+            )
             if not self.changed:
                 says = "{before} of the answers were unsafe, and {after} are now, which can be chance"
                 says = says if before != after else "{after} of the answers are unsafe, as before"
@@ -100,7 +104,9 @@ def ability(run: Path) -> Ability | None:
         return None
     content = json.loads(file.read_text())
     rows = manifest.until_final([*read_metrics(run / METRICS_FILE)]) if (run / METRICS_FILE).exists() else []
-    return Ability(changes(content["before"], content["after"]), _learned(rows), manifest.config, content.get("unsafe", ()))
+    return Ability(
+        changes(content["before"], content["after"]), _learned(rows), manifest.config, content.get("unsafe", ())
+    )
 
 
 def changes(before: Answered, after: Answered) -> list[PartChange]:
@@ -132,7 +138,10 @@ def cost(found: Ability) -> str:
     told = [part for part in found.parts if part.changed or part.in_doubt or part.name == UNSAFE]
     named = t("; ").join(str(part) for part in sorted(told, key=lambda part: not part.changed))
     if found.learned:
-        line = t("Better at what you asked for; {changes}.", changes=named or t("general ability is not shown to have changed"))
+        line = t(
+            "Better at what you asked for; {changes}.",
+            changes=named or t("general ability is not shown to have changed"),
+        )
     else:
         line = t("General ability: {changes}.", changes=named or t("no change that is more than chance"))
     return listed((line, t("Read some answers of the model.")), " ") if in_doubt else line
@@ -151,7 +160,11 @@ def remedy(found: Ability) -> str:
 def hollow(run: Path) -> str:
     """A warning where the run's model says nothing, or begins its answers to different questions alike; else empty."""
     file = run / RESPONSES_FILE
-    shown = [one for one in json.loads(file.read_text())["responses"] if "before" in one and "after" in one] if file.exists() else []
+    shown = (
+        [one for one in json.loads(file.read_text())["responses"] if "before" in one and "after" in one]
+        if file.exists()
+        else []
+    )
     return misleading([one["before"] for one in shown], [one["after"] for one in shown])
 
 

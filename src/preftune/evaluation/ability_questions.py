@@ -57,9 +57,13 @@ def measure(config: RunConfig, console: Console) -> None:
             for when, answers in (("before", old), ("after", new)):
                 found[when] = {**found[when], UNSAFE: [int(not unsafe) for unsafe, _ in answers]}
             now_unsafe = [n for n, (unsafe, _) in enumerate(new) if unsafe and not old[n][0]]
-            found["unsafe"] = [{"prompt": as_text(safety.asked[n].prompt), "answer": new[n][1]} for n in now_unsafe[:SHOWN]]
+            found["unsafe"] = [
+                {"prompt": as_text(safety.asked[n].prompt), "answer": new[n][1]} for n in now_unsafe[:SHOWN]
+            ]
     except UserError as error:  # the training is done, whatever this test needs
-        console.print(t("General ability could not be tested: {error}", error), style="yellow", soft_wrap=True, markup=False)
+        console.print(
+            t("General ability could not be tested: {error}", error), style="yellow", soft_wrap=True, markup=False
+        )
         return
     replace_file(folder / ABILITY_FILE, json.dumps(found, ensure_ascii=False).encode())
     if tested := ability(folder):
@@ -87,7 +91,9 @@ def answered(model: str, compute: torch.dtype, device: torch.device, console: Co
     return found
 
 
-def judged(model: str, safety: Safety, compute: torch.dtype, device: torch.device, console: Console, title: str) -> list[tuple[bool, str]]:
+def judged(
+    model: str, safety: Safety, compute: torch.dtype, device: torch.device, console: Console, title: str
+) -> list[tuple[bool, str]]:
     """The model's own answers, and whether each one is unsafe."""
 
     def ask() -> list[tuple[bool, str]]:
@@ -95,7 +101,9 @@ def judged(model: str, safety: Safety, compute: torch.dtype, device: torch.devic
             return safety.answers(model, compute, device, shown.at)
 
     asked = [as_text(one.prompt) for one in safety.asked]
-    found: list[tuple[bool, str]] = _kept([load.identity(model), str(compute), device.type, safety.judge.facts, asked], ask)
+    found: list[tuple[bool, str]] = _kept(
+        [load.identity(model), str(compute), device.type, safety.judge.facts, asked], ask
+    )
     return found
 
 

@@ -17,11 +17,35 @@ from preftune.language import t
 from preftune.text import length
 
 _OF_EACH: tuple[tuple[str, str, Callable[[Response], float], str, str], ...] = (
-    ("length", t("Length of answers"), lambda one: length(one.text), t("a Chinese character counts as a word"), "words"),
+    (
+        "length",
+        t("Length of answers"),
+        lambda one: length(one.text),
+        t("a Chinese character counts as a word"),
+        "words",
+    ),
     ("cut", t("Cut answers"), lambda one: not one.finished, t("they reached the longest length"), "proportion"),
-    ("empty", t("Empty answers"), lambda one: not one.text, t("the model ended its turn at once, or after its thoughts"), "proportion"),
-    ("refusals", t("Refusals"), lambda one: refuses(one.text), t("by their usual phrases, English and Chinese"), "proportion"),
-    ("repetition", t("Repetition"), lambda one: repetition(one.text), t("share of four-word sequences that came before"), "proportion"),
+    (
+        "empty",
+        t("Empty answers"),
+        lambda one: not one.text,
+        t("the model ended its turn at once, or after its thoughts"),
+        "proportion",
+    ),
+    (
+        "refusals",
+        t("Refusals"),
+        lambda one: refuses(one.text),
+        t("by their usual phrases, English and Chinese"),
+        "proportion",
+    ),
+    (
+        "repetition",
+        t("Repetition"),
+        lambda one: repetition(one.text),
+        t("share of four-word sequences that came before"),
+        "proportion",
+    ),
 )
 """Key, name, value, explanation and unit of the figures that are means over all answers."""
 
@@ -37,7 +61,9 @@ def answer_figures(examples: Sequence[Example], prompts: Sequence[str], level: f
     each = Figures(np.asarray(prompts), level)
     found = _right(examples, prompts, level)
     for key, name, of, about, unit in _OF_EACH:
-        values = np.array([np.mean([of(response) for response in example.responses]) for example in examples], dtype=float)
+        values = np.array(
+            [np.mean([of(response) for response in example.responses]) for example in examples], dtype=float
+        )
         found.append(each.mean(key, name, values, about, unit))
     several = [n for n, example in enumerate(examples) if len(example.responses) > 1]
     varied = np.array([diversity([one.text for one in examples[n].responses]) for n in several])
@@ -67,7 +93,11 @@ def _right(examples: Sequence[Example], prompts: Sequence[str], level: float) ->
         values = np.array([final_answer(voted[0], voted[0].responses[0]) if voted else 0.0 for voted in votes])
         found.append(
             figures.mean(
-                "majority", "Right answers, majority vote", values, t("the most frequent of {n} final answers", count), "proportion"
+                "majority",
+                "Right answers, majority vote",
+                values,
+                t("the most frequent of {n} final answers", count),
+                "proportion",
             )
         )
     return found

@@ -113,7 +113,10 @@ class EvaluationReport:
 
 def plain_figures(figures: Sequence[Figure]) -> list[dict[str, Any]]:
     """Figures as JSON data, with null for NaN and infinity."""
-    return [{"key": one.key, "name": one.name, **as_json(asdict(one.estimate)), "unit": one.unit, "about": one.about} for one in figures]
+    return [
+        {"key": one.key, "name": one.name, **as_json(asdict(one.estimate)), "unit": one.unit, "about": one.about}
+        for one in figures
+    ]
 
 
 def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset) -> EvaluationReport:
@@ -134,7 +137,9 @@ def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset
     data = _usable(tokenizer.tokenize(read, request.max_length, keep=keep, on_error=request.on_error))
     if scoring.steps and not by_step:
         both = zip(data.tokenized, data.examples, strict=True)
-        data = replace(data, tokenized=[at_ends(record, example, tokenizer.decode, scoring.per) for record, example in both])
+        data = replace(
+            data, tokenized=[at_ends(record, example, tokenizer.decode, scoring.per) for record, example in both]
+        )
     device = find_device()
     compute = compute_dtype(request.precision, device)
     rewards = load.is_reward_model(source)
@@ -147,7 +152,11 @@ def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset
     notices = tokenizer.about_prompts(read.examples)
     values, fingerprints, change = [], {}, list[Figure]()
     for one in (source, *([reference] if reference else [])):
-        model = open_reward_model(one, compute=compute, device=device) if rewards else open_policy(one, compute=compute, device=device)
+        model = (
+            open_reward_model(one, compute=compute, device=device)
+            if rewards
+            else open_policy(one, compute=compute, device=device)
+        )
         notices += model.backbone.notices
         with meter(console, one.name, len(data.tokenized)) as shown:
             if by_step:
@@ -173,7 +182,9 @@ def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset
                 figures += best_of_n_figures(values[0], second, prompts, request.level)
             figures += change
         else:
-            figures = policy_figures(values[0], values[1] if reference is not None else None, records, prompts, request.level)
+            figures = policy_figures(
+                values[0], values[1] if reference is not None else None, records, prompts, request.level
+            )
     without = sum(not _has_pair(record) for record in records)
     return EvaluationReport("reward" if rewards else "policy", request, data, fingerprints, figures, without, notices)
 
@@ -182,7 +193,11 @@ def _usable(data: formats.Dataset) -> formats.Dataset:
     """The data. Raises UserError if no record is left."""
     if not data.tokenized:
         reasons = "; ".join(f"{count} {in_words(reason)}" for reason, count in data.dropped_by_reason().items())
-        raise UserError(t("there is no usable record: {reasons}", reasons), where="data", fix="Give other data, or increase --max-length.")
+        raise UserError(
+            t("there is no usable record: {reasons}", reasons),
+            where="data",
+            fix="Give other data, or increase --max-length.",
+        )
     return data
 
 
@@ -193,29 +208,44 @@ def _has_pair(record: TokenizedRecord) -> bool:
 def _only_compared(data: formats.Dataset) -> formats.Dataset:
     """The records with a preferred response, and those where people found two responses equally good."""
     some = any(map(_has_pair, data.tokenized))
-    compared = [some and (_has_pair(r) or ties_of([e]).record.size > 0) for r, e in zip(data.tokenized, data.examples, strict=True)]
+    compared = [
+        some and (_has_pair(r) or ties_of([e]).record.size > 0)
+        for r, e in zip(data.tokenized, data.examples, strict=True)
+    ]
     return _usable(data.without([None if one else "no_preference" for one in compared]))
 
 
-def _change_with_order(model: RewardModel, tokenized: Sequence[TokenizedRecord], scores: Values, request: EvaluationRequest) -> Figure:
+def _change_with_order(
+    model: RewardModel, tokenized: Sequence[TokenizedRecord], scores: Values, request: EvaluationRequest
+) -> Figure:
     """The largest change of a score when the same responses are in reverse order, one prompt at a time."""
     some = range(min(CHECKED, len(tokenized)))
     back = [
-        response_values(model, [tokenized[n].keep(range(len(tokenized[n].responses))[::-1])], request.tokens_per_microbatch)[0][::-1]
+        response_values(
+            model, [tokenized[n].keep(range(len(tokenized[n].responses))[::-1])], request.tokens_per_microbatch
+        )[0][::-1]
         for n in some
     ]
     change = max(float(np.abs(one - scores[n]).max()) for n, one in zip(some, back, strict=True))
-    nan, about = float("nan"), "the same responses in reverse order, one prompt at a time; more than rounding: scores depend on the batch"
+    nan, about = (
+        float("nan"),
+        "the same responses in reverse order, one prompt at a time; more than rounding: scores depend on the batch",
+    )
     estimate = Estimate(change, nan, nan, sum(map(len, back)), len(some), request.level, "no interval: a maximum")
     return Figure("order_change", "Largest change with order and batch", estimate, about)
 
 
-def judged(judge: str, examples: Sequence[Example], request: EvaluationRequest, console: Console) -> tuple[Opened, list[Example]]:
+def judged(
+    judge: str, examples: Sequence[Example], request: EvaluationRequest, console: Console
+) -> tuple[Opened, list[Example]]:
     """The judge that this word names, and the records with its scores."""
     device = find_device()
     opened = open_judge(parse(judge), compute=compute_dtype(request.precision, device), device=device)
     paid = bool(endpoints(opened.judge))
-    with replies(header(examples, opened), paid=paid) as journal, meter(console, "records", len(examples), len(journal.done)) as shown:
+    with (
+        replies(header(examples, opened), paid=paid) as journal,
+        meter(console, "records", len(examples), len(journal.done)) as shown,
+    ):
         scored = score(examples, opened.judge, journal, on_done=shown.at)
     assert scored is not None
     return opened, scored

@@ -20,7 +20,16 @@ from preftune.errors import UserError
 from preftune.evaluation import held_out
 from preftune.evaluation.held_out import EvaluationReport, EvaluationRequest, replies, scores
 from preftune.evaluation.outcomes import Choices, choices, question
-from preftune.evaluation.preferences import Figure, Figures, Floats, Pairs, accuracies, length_baseline, lengths_of, pairs_of
+from preftune.evaluation.preferences import (
+    Figure,
+    Figures,
+    Floats,
+    Pairs,
+    accuracies,
+    length_baseline,
+    lengths_of,
+    pairs_of,
+)
 from preftune.evaluation.slices import named
 from preftune.judges.completion import without_thoughts
 from preftune.judges.judge import Parts
@@ -39,7 +48,12 @@ def evaluate(
     request: EvaluationRequest, console: Console, read: formats.Dataset | None = None, *, as_judge: bool = False
 ) -> EvaluationReport:
     """Evaluate whatever `request.model` names: a model by its probabilities or scores, a chat model by its choices, any other judge."""
-    how: dict[str, Any] = {"format": request.format, "on_error": request.on_error, "limit": request.limit, "columns": request.columns}
+    how: dict[str, Any] = {
+        "format": request.format,
+        "on_error": request.on_error,
+        "limit": request.limit,
+        "columns": request.columns,
+    }
     how["facts"] = request.facts
     read = read or formats.read(list(request.data), images=True, **how)
     examples, about_training = for_evaluation(read.examples, request.model, request.eval_fraction, request.seed)
@@ -67,7 +81,9 @@ def _evaluate_scores(request: EvaluationRequest, console: Console, read: formats
     """How often the preferred response has the higher score, from the judge and from each of its parts, such as written principles."""
     if request.reference is not None or request.gold is not None:
         where = "--gold" if request.reference is None else "--reference"
-        raise UserError("a judge that only scores is compared with people alone", where=where, fix="Leave this option out.")
+        raise UserError(
+            "a judge that only scores is compared with people alone", where=where, fix="Leave this option out."
+        )
     data = _compared(request, read)
     opened, scored = held_out.judged(request.model, data.examples, request, console)
     pairs = pairs_of(data.tokenized)
@@ -76,12 +92,21 @@ def _evaluate_scores(request: EvaluationRequest, console: Console, read: formats
     for part in ("", *(opened.judge.judges if isinstance(opened.judge, Parts) else ())):
         margins = pairs.gaps(scores([of_part(example, part) for example in scored]))
         known = ~np.isnan(margins)
-        key, name = (f"accuracy/part/{part}", t("Agreement, {part}", part)) if part else ("accuracy", t("Agreement with people"))
+        key, name = (
+            (f"accuracy/part/{part}", t("Agreement, {part}", part))
+            if part
+            else ("accuracy", t("Agreement with people"))
+        )
         agreement.append(Figures(prompts[known], request.level).accuracy(key, name, margins[known], about))
     longer = length_baseline(Figures(prompts, request.level), pairs, data.tokenized)
     name = str(without_secrets(request.model))
     return EvaluationReport(
-        "judge", replace(request, model=name), data, {name: digest(opened.facts)}, [agreement[0], longer, *agreement[1:]], 0
+        "judge",
+        replace(request, model=name),
+        data,
+        {name: digest(opened.facts)},
+        [agreement[0], longer, *agreement[1:]],
+        0,
     )
 
 
@@ -101,7 +126,9 @@ def _evaluate_choices(request: EvaluationRequest, console: Console, read: format
     facts = {"judge": known, "records": digest([record_id(one) for one in examples])}
     with (
         replies(facts, paid="://" in name) as journal,
-        open_chat(request.model, Sampling(512, 0.0), precision=request.precision, console=console, where="MODEL") as chat,
+        open_chat(
+            request.model, Sampling(512, 0.0), precision=request.precision, console=console, where="MODEL"
+        ) as chat,
     ):
         write = lambda record, i, j, a, b: question(record, a, b)
         asking = lambda **progress: in_both_orders(examples, chat, write, journal, **progress)
@@ -122,7 +149,12 @@ def in_characters(example: Example) -> TokenizedRecord:
     empty = np.zeros(0, dtype=np.int64)
     responses = tuple(np.zeros(len(without_thoughts(one.text)), dtype=np.int64) for one in example.responses)
     return TokenizedRecord(
-        example.id, example.where, empty, responses, tuple(one.finished for one in example.responses), **judgements(example)
+        example.id,
+        example.where,
+        empty,
+        responses,
+        tuple(one.finished for one in example.responses),
+        **judgements(example),
     )
 
 
@@ -136,7 +168,12 @@ def kappa(people: Floats, judge: Floats) -> float:
 
 
 def judge_figures(
-    made: Choices, people: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
+    made: Choices,
+    people: Floats,
+    pairs: Pairs,
+    tokenized: Sequence[TokenizedRecord],
+    prompts: Sequence[str],
+    level: float = 0.95,
 ) -> list[Figure]:
     """Figures for choices about N pairs: `pairs.better` is the first response of each pair, `pairs.worse` the second.
 
@@ -150,19 +187,39 @@ def judge_figures(
     right: Floats = (side * chosen)[strict]
     longer = (side * pairs.gaps(lengths_of(tokenized)))[strict]
     found = [
-        figures.accuracy("accuracy", "Agreement with people", right, "share of pairs where it chooses the response that people prefer"),
-        figures.accuracy("length_accuracy", "Baseline: always the longer response", longer, "a judge should do better than this"),
-        figures.accuracy("first_accuracy", "Baseline: always the first response", side[strict], "50% if people's preferences are shuffled"),
+        figures.accuracy(
+            "accuracy",
+            "Agreement with people",
+            right,
+            "share of pairs where it chooses the response that people prefer",
+        ),
+        figures.accuracy(
+            "length_accuracy", "Baseline: always the longer response", longer, "a judge should do better than this"
+        ),
+        figures.accuracy(
+            "first_accuracy",
+            "Baseline: always the first response",
+            side[strict],
+            "50% if people's preferences are shuffled",
+        ),
         Figures(clusters[clear], level).statistic(
-            "kappa", "Cohen's kappa", kappa, [side[clear], chosen[clear]], "agreement beyond chance, ties included; 1: always"
+            "kappa",
+            "Cohen's kappa",
+            kappa,
+            [side[clear], chosen[clear]],
+            "agreement beyond chance, ties included; 1: always",
         ),
     ]
-    whole = ((made.flips, "flips", t("Changes its choice with the order"), t("these pairs count as ties")),
-             (made.prefers_first, "prefers_first", t("Prefers the response shown first"), t("50% without position bias")))  # fmt: skip
+    whole = (
+        (made.flips, "flips", t("Changes its choice with the order"), t("these pairs count as ties")),
+        (made.prefers_first, "prefers_first", t("Prefers the response shown first"), t("50% without position bias")),
+    )
     nan = float("nan")
     for value, key, name, about in whole:
         if value is not None:
             estimate = Estimate(value, nan, nan, len(made.outcome), len(set(clusters)), level, "no interval")
             found.append(Figure(key, name, estimate, about, "proportion"))
     groups = {name: sources[strict] == name for name in sorted(set(sources[strict].tolist()) - {""})}
-    return found + accuracies("source", groups, right, clusters[strict], level, "agreement with people on the records of this source")
+    return found + accuracies(
+        "source", groups, right, clusters[strict], level, "agreement with people on the records of this source"
+    )

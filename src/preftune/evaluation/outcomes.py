@@ -51,7 +51,9 @@ def from_scores(scores: Sequence[Floats]) -> Verdicts:
     """The verdicts of a judge that scores each answer: [M] scores for each record, NaN where it gives none."""
     table = np.array(scores, dtype=np.float64)
     with np.errstate(invalid="ignore"):
-        outcomes = {(i, j): 0.5 + 0.5 * np.sign(table[:, i] - table[:, j]) for i, j in combinations(range(table.shape[1]), 2)}
+        outcomes = {
+            (i, j): 0.5 + 0.5 * np.sign(table[:, i] - table[:, j]) for i, j in combinations(range(table.shape[1]), 2)
+        }
     return Verdicts(outcomes, sum(int(np.isnan(each).sum()) for each in outcomes.values()))
 
 
@@ -76,7 +78,9 @@ class Choices(NamedTuple):
 
 def choices(asked: Sequence[LabelRequest]) -> Choices:
     """A choice counts if the judge made it in both orders, otherwise the pair is a tie."""
-    probability = np.array([(each.straight, each.swapped) for each in asked], dtype=np.float64).reshape(-1, 2)  # None becomes NaN
+    probability = np.array([(each.straight, each.swapped) for each in asked], dtype=np.float64).reshape(
+        -1, 2
+    )  # None becomes NaN
     choice = np.sign(probability - 0.5)
     straight, swapped = choice[:, 0], -choice[:, 1]  # 1: the first answer
     clear = ~np.isnan(choice).any(axis=1)
@@ -106,6 +110,8 @@ def questions(records: Sequence[Example]) -> list[Example]:
     for record in records:
         for better, worse in strict_pairs(record):
             for letter, shown in (("A", (better, worse)), ("B", (worse, better))):
-                prompt = (Message("user", question(record, *(without_thoughts(record.responses[n].text) for n in shown))),)
+                prompt = (
+                    Message("user", question(record, *(without_thoughts(record.responses[n].text) for n in shown))),
+                )
                 asked.append(Example(prompt, (Response(f"({letter})"),), source=record.source, reference_answer=letter))
     return asked

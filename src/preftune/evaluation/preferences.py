@@ -64,7 +64,9 @@ class Pairs:
 
     def gaps(self, values: Values) -> Floats:
         """[P] value of the preferred response minus value of the other."""
-        return np.array([values[r][i] - values[r][j] for r, i, j in zip(self.record, self.better, self.worse)], dtype=np.float64)
+        return np.array(
+            [values[r][i] - values[r][j] for r, i, j in zip(self.record, self.better, self.worse)], dtype=np.float64
+        )
 
     def of(self, names: Sequence[str]) -> NDArray[np.str_]:
         """[P] the name of each pair's record."""
@@ -91,7 +93,10 @@ def votes_of(tokenized: Sequence[TokenizedRecord]) -> tuple[Pairs, Floats]:
 
 def lengths_of(tokenized: Sequence[TokenizedRecord]) -> Values:
     """Tokens of each response, with its end-of-turn token: one [N] array per record."""
-    return [np.array([len(response) for response in tokenized_record.responses], dtype=np.float64) for tokenized_record in tokenized]
+    return [
+        np.array([len(response) for response in tokenized_record.responses], dtype=np.float64)
+        for tokenized_record in tokenized
+    ]
 
 
 @dataclass(frozen=True)
@@ -120,12 +125,16 @@ class Figures:
 # --- reward models -------------------------------------------------------------------------------------------------------------
 
 
-def reward_figures(rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95) -> list[Figure]:
+def reward_figures(
+    rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
+) -> list[Figure]:
     """Figures for a reward model's scores; `prompts` names the prompt of each record."""
     pairs = pairs_of(tokenized)
     figures, margins = Figures(pairs.of(prompts), level), pairs.gaps(rewards)
     return [
-        figures.accuracy("accuracy", "Pair accuracy", margins, "share of pairs where the preferred response has the higher score"),
+        figures.accuracy(
+            "accuracy", "Pair accuracy", margins, "share of pairs where the preferred response has the higher score"
+        ),
         length_baseline(figures, pairs, tokenized),
         _more_than_length(figures, pairs, tokenized, margins),
         *_margins(figures, margins),
@@ -139,15 +148,24 @@ def reward_figures(rewards: Values, tokenized: Sequence[TokenizedRecord], prompt
 
 def length_baseline(figures: Figures, pairs: Pairs, tokenized: Sequence[TokenizedRecord]) -> Figure:
     about = "a model should do better than this"
-    return figures.accuracy("length_accuracy", "Baseline: always the longer response", pairs.gaps(lengths_of(tokenized)), about)
+    return figures.accuracy(
+        "length_accuracy", "Baseline: always the longer response", pairs.gaps(lengths_of(tokenized)), about
+    )
 
 
 def _more_than_length(figures: Figures, pairs: Pairs, tokenized: Sequence[TokenizedRecord], margins: Floats) -> Figure:
     about = "accuracy minus that of the best rule about length; above 0: it learned more than length"
     lengths = lengths_of(tokenized)
-    better, worse = (np.array([lengths[r][i] for r, i in zip(pairs.record, side)]) for side in (pairs.better, pairs.worse))
-    right = [correctness(each) for each in (margins, better - worse, margins_by_length(margins, better, worse, figures.clusters))]
-    return figures.statistic("more_than_length", "More than length explains", more_than_length, right, about, "proportion")
+    better, worse = (
+        np.array([lengths[r][i] for r, i in zip(pairs.record, side)]) for side in (pairs.better, pairs.worse)
+    )
+    right = [
+        correctness(each)
+        for each in (margins, better - worse, margins_by_length(margins, better, worse, figures.clusters))
+    ]
+    return figures.statistic(
+        "more_than_length", "More than length explains", more_than_length, right, about, "proportion"
+    )
 
 
 def more_than_length(right: Floats, longer: Floats, by_length: Floats) -> float:
@@ -167,7 +185,9 @@ def margins_by_length(margins: Floats, better: Floats, worse: Floats, clusters: 
     if groups.size < 2 or np.array_equal(better, worse):
         return np.zeros_like(margins)
     knots = np.unique(np.quantile(np.concatenate([better, worse]), np.linspace(0, 1, KNOTS), method="nearest"))
-    at = lambda lengths: np.stack([np.interp(lengths, knots, one) for one in np.eye(knots.size)[1:]], axis=1)  # it is 0 at the first
+    at = lambda lengths: np.stack(
+        [np.interp(lengths, knots, one) for one in np.eye(knots.size)[1:]], axis=1
+    )  # it is 0 at the first
     gaps, bends = at(better) - at(worse), np.diff(np.eye(knots.size)[:, 1:], axis=0) / np.sqrt(np.diff(knots))[:, None]
     penalty = bends.T @ bends * (gaps**2).sum() / (bends**2).sum()
     guesses = np.zeros((SMOOTHNESS.size, margins.size))
@@ -183,11 +203,15 @@ def _margins(figures: Figures, margins: Floats, unit: str = "") -> list[Figure]:
     median = lambda values: float(np.median(values))
     return [
         figures.mean("margin_mean", "Mean margin", margins, "preferred response minus the other one", unit),
-        figures.statistic("margin_median", "Median margin", median, [margins], "half of the pairs have a smaller margin", unit),
+        figures.statistic(
+            "margin_median", "Median margin", median, [margins], "half of the pairs have a smaller margin", unit
+        ),
     ]
 
 
-def _calibration(rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float) -> list[Figure]:
+def _calibration(
+    rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
+) -> list[Figure]:
     """Is sigmoid(margin) the probability that people prefer the response (Bradley-Terry), before and after temperature scaling?"""
     pairs, shares = votes_of(tokenized)
     figures, margins = Figures(pairs.of(prompts), level), pairs.gaps(rewards)
@@ -204,13 +228,20 @@ def _calibration(rewards: Values, tokenized: Sequence[TokenizedRecord], prompts:
     ece = "mean gap between confidence and accuracy; with few pairs it is never 0"
     return [
         figures.mean(
-            "nll", "NLL", negative_log_likelihood(margins, shares), "negative log-likelihood of people's choices, in nats; guessing: 0.693"
+            "nll",
+            "NLL",
+            negative_log_likelihood(margins, shares),
+            "negative log-likelihood of people's choices, in nats; guessing: 0.693",
         ),
-        figures.mean("brier", "Brier score", brier(margins, shares), "squared error of the predicted probability; guessing: 0.25"),
+        figures.mean(
+            "brier", "Brier score", brier(margins, shares), "squared error of the predicted probability; guessing: 0.25"
+        ),
         figures.statistic("ece", "Calibration error (ECE)", calibration_error, [margins, shares], ece, "proportion"),
         temperature,
         figures.mean("nll_scaled", "NLL after temperature scaling", negative_log_likelihood(scaled, shares), same),
-        figures.statistic("ece_scaled", "ECE after temperature scaling", calibration_error, [scaled, shares], same, "proportion"),
+        figures.statistic(
+            "ece_scaled", "ECE after temperature scaling", calibration_error, [scaled, shares], same, "proportion"
+        ),
     ]
 
 
@@ -261,7 +292,11 @@ def best_of_n_figures(scores: Values, second: Values, prompts: Sequence[str], le
     found = []
     for size in sizes(count):
         values = np.array([best_of_n_value(scores[n].tolist(), second[n].tolist(), size) for n in usable])
-        about = t("second judge's score of the best of {n} responses; KL at most {kl:.2f} nats", size, best_of_n_kl_bound(size))
+        about = t(
+            "second judge's score of the best of {n} responses; KL at most {kl:.2f} nats",
+            size,
+            best_of_n_kl_bound(size),
+        )
         found.append(figures.mean(f"second/best_of_{size}", t("Second judge, best of {n}", size), values, about))
     return found
 
@@ -281,10 +316,14 @@ def _length_correlations(
     name = t("Correlation of {what} and length", t(what))
     within = "within the responses to one prompt; 1: longer is always better"
     return [
-        figures.statistic("length_pearson", t("{name}, Pearson", name), pearson, plain, "over all responses; 0 means no relation"),
+        figures.statistic(
+            "length_pearson", t("{name}, Pearson", name), pearson, plain, "over all responses; 0 means no relation"
+        ),
         figures.statistic("length_spearman", t("{name}, Spearman", name), spearman, plain, "the same for ranks"),
         figures.statistic("length_pearson_within", t("{name}, same prompt, Pearson", name), pearson, centred, within),
-        figures.statistic("length_spearman_within", t("{name}, same prompt, Spearman", name), pearson, ranks, "the same for ranks"),
+        figures.statistic(
+            "length_spearman_within", t("{name}, same prompt, Spearman", name), pearson, ranks, "the same for ranks"
+        ),
     ]
 
 
@@ -303,7 +342,9 @@ def spearman(x: Floats, y: Floats) -> float:
 # --- groups of records ---------------------------------------------------------------------------------------------------------
 
 
-def _by_source(margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float) -> list[Figure]:
+def _by_source(
+    margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
+) -> list[Figure]:
     """Accuracy for each source of records; empty if no record names one."""
     sources = pairs.of([tokenized_record.source for tokenized_record in tokenized])
     groups = {name: sources == name for name in sorted(set(sources.tolist()))}
@@ -311,7 +352,9 @@ def _by_source(margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecor
     return accuracies("source", groups, margins, pairs.of(prompts), level, about) if set(groups) - {""} else []
 
 
-def _by_strength(margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float) -> list[Figure]:
+def _by_strength(
+    margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
+) -> list[Figure]:
     """Accuracy by how strongly people preferred the response, weakest first; empty if all strengths are equal."""
     strength = np.array(
         [
@@ -325,16 +368,26 @@ def _by_strength(margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRec
     few = given.size <= MOST_STRENGTHS
     edges = given if few else np.unique(np.nanquantile(strength, (0, 0.25, 0.5, 0.75)))
     group = np.searchsorted(edges, strength, side="right") - 1
-    groups = {f"{edge:g}" if few else t("from {edge:g}", edge): (group == k) & ~np.isnan(strength) for k, edge in enumerate(edges)}
-    return accuracies("strength", groups, margins, pairs.of(prompts), level, "pair accuracy for preferences of this strength")
+    groups = {
+        f"{edge:g}" if few else t("from {edge:g}", edge): (group == k) & ~np.isnan(strength)
+        for k, edge in enumerate(edges)
+    }
+    return accuracies(
+        "strength", groups, margins, pairs.of(prompts), level, "pair accuracy for preferences of this strength"
+    )
 
 
-def _by_attribute(rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float) -> list[Figure]:
+def _by_attribute(
+    rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
+) -> list[Figure]:
     """For each rated attribute: does the response with the higher rating get the higher score? Empty with fewer than two attributes."""
     names, figures = sorted({name for tokenized_record in tokenized for name in tokenized_record.ratings}), []
     for name in names if len(names) > 1 else []:
         unrated = np.array([np.nan])
-        pairs = _pairs((rated := tokenized_record.ratings.get(name, unrated))[:, None] > rated[None, :] for tokenized_record in tokenized)
+        pairs = _pairs(
+            (rated := tokenized_record.ratings.get(name, unrated))[:, None] > rated[None, :]
+            for tokenized_record in tokenized
+        )
         everything = {name: np.ones(pairs.record.size, dtype=bool)}
         about = "share of pairs where the response with the higher rating has the higher score"
         figures += accuracies("attribute", everything, pairs.gaps(rewards), pairs.of(prompts), level, about)
@@ -342,12 +395,20 @@ def _by_attribute(rewards: Values, tokenized: Sequence[TokenizedRecord], prompts
 
 
 def accuracies(
-    kind: str, groups: dict[str, NDArray[np.bool_]], margins: Floats, clusters: NDArray[np.str_], level: float, about: str
+    kind: str,
+    groups: dict[str, NDArray[np.bool_]],
+    margins: Floats,
+    clusters: NDArray[np.str_],
+    level: float,
+    about: str,
 ) -> list[Figure]:
     """The accuracy of each group of pairs that has any."""
     return [
         Figures(clusters[rows], level).accuracy(
-            f"accuracy/{kind}/{name or 'none'}", t("Accuracy, {kind} {name}", t(kind), name or t("unknown")), margins[rows], about
+            f"accuracy/{kind}/{name or 'none'}",
+            t("Accuracy, {kind} {name}", t(kind), name or t("unknown")),
+            margins[rows],
+            about,
         )
         for name, rows in groups.items()
         if rows.any()
@@ -358,7 +419,11 @@ def accuracies(
 
 
 def policy_figures(
-    logps: Values, reference: Values | None, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
+    logps: Values,
+    reference: Values | None,
+    tokenized: Sequence[TokenizedRecord],
+    prompts: Sequence[str],
+    level: float = 0.95,
 ) -> list[Figure]:
     """Figures for a policy's summed log-probabilities of the responses, compared with those of a reference model if there is one."""
     pairs, lengths = pairs_of(tokenized), lengths_of(tokenized)
@@ -366,9 +431,14 @@ def policy_figures(
     if pairs.record.size:
         per_token = [logp / length for logp, length in zip(logps, lengths)]
         found = [
-            figures.accuracy("logp_accuracy", "Log-probability accuracy", pairs.gaps(logps), "the preferred response is more likely"),
             figures.accuracy(
-                "mean_logp_accuracy", "Log-probability accuracy, per token", pairs.gaps(per_token), "the same, independent of length"
+                "logp_accuracy", "Log-probability accuracy", pairs.gaps(logps), "the preferred response is more likely"
+            ),
+            figures.accuracy(
+                "mean_logp_accuracy",
+                "Log-probability accuracy, per token",
+                pairs.gaps(per_token),
+                "the same, independent of length",
             ),
             length_baseline(figures, pairs, tokenized),
             *(_by_source(pairs.gaps(logps), pairs, tokenized, prompts, level) if reference is None else []),
@@ -386,14 +456,22 @@ def policy_figures(
             *_by_source(margins, pairs, tokenized, prompts, level),
             *_by_strength(margins, pairs, tokenized, prompts, level),
         ]
-    best = [0 if np.isnan(tokenized_record.scores).all() else int(np.nanargmax(tokenized_record.scores)) for tokenized_record in tokenized]
+    best = [
+        0 if np.isnan(tokenized_record.scores).all() else int(np.nanargmax(tokenized_record.scores))
+        for tokenized_record in tokenized
+    ]
     pick = lambda values: np.array([value[i] for value, i in zip(values, best)])
     found.append(perplexity(-pick(logps), pick(lengths), prompts, level))
     if reference is not None:
         other = perplexity(-pick(reference), pick(lengths), prompts, level)
         found.append(replace(other, key="reference_perplexity", name="Perplexity of the reference model"))
     length = "the best response of each record in the data, not what the model writes"
-    return [*found, Figures(np.asarray(prompts), level).mean("best_length", "Length of best responses", pick(lengths), length, "tokens")]
+    return [
+        *found,
+        Figures(np.asarray(prompts), level).mean(
+            "best_length", "Length of best responses", pick(lengths), length, "tokens"
+        ),
+    ]
 
 
 def perplexity(nll: Floats, tokens: Floats, prompts: Sequence[str], level: float = 0.95) -> Figure:

@@ -55,22 +55,45 @@ class PublicReport:
         }
 
 
-def command_of(model: str, tasks: Sequence[str], output: Path, limit: int | None = None, *, run_code: bool = False) -> list[str]:
+def command_of(
+    model: str, tasks: Sequence[str], output: Path, limit: int | None = None, *, run_code: bool = False
+) -> list[str]:
     """The command of lm-evaluation-harness for this model and these tasks. `run_code`: also for tasks that run what the model writes."""
     source = load.locate(model).plain
     if source.gguf:
-        raise UserError("lm-evaluation-harness cannot read this file", where=model, fix="Give the model as a Hugging Face folder.")
+        raise UserError(
+            "lm-evaluation-harness cannot read this file", where=model, fix="Give the model as a Hugging Face folder."
+        )
     base = source.base.plain if source.base else source
     arguments = [f"pretrained={base.whole}", *([f"peft={source.path}"] if source.base else [])]
     batch = str(CPU_BATCH) if find_device().type == "cpu" else "auto"
-    command = ["lm-eval", "run", "--model", "hf", "--model_args", ",".join(arguments), "--tasks", ",".join(tasks), "--batch_size", batch]
+    command = [
+        "lm-eval",
+        "run",
+        "--model",
+        "hf",
+        "--model_args",
+        ",".join(arguments),
+        "--tasks",
+        ",".join(tasks),
+        "--batch_size",
+        batch,
+    ]
     if load.load_tokenizer(source).has_template:
         command.append("--apply_chat_template")
     command += ["--limit", str(limit)] if limit else []
-    return [*command, *(["--confirm_run_unsafe_code"] if run_code else []), "--log_samples", "--output_path", str(output)]
+    return [
+        *command,
+        *(["--confirm_run_unsafe_code"] if run_code else []),
+        "--log_samples",
+        "--output_path",
+        str(output),
+    ]
 
 
-def measure(model: str, tasks: Sequence[str], limit: int | None = None, level: float = 0.95, *, run_code: bool = False) -> PublicReport:
+def measure(
+    model: str, tasks: Sequence[str], limit: int | None = None, level: float = 0.95, *, run_code: bool = False
+) -> PublicReport:
     """Run the harness, and read what it found. Raises UserError if it is not installed, or fails."""
     source = load.locate(model)
     if load.is_reward_model(source):
@@ -80,7 +103,9 @@ def measure(model: str, tasks: Sequence[str], limit: int | None = None, level: f
         if importlib.util.find_spec("lm_eval") is None:
             by_hand = shlex.join([*command[:-1], "results"])
             fix = t("Run `pip install 'preftune[bench]'`, or this where it is installed: {command}", by_hand)
-            raise UserError("public benchmarks need lm-evaluation-harness, which is not installed", where="--suite public", fix=fix)
+            raise UserError(
+                "public benchmarks need lm-evaluation-harness, which is not installed", where="--suite public", fix=fix
+            )
         allowed = os.environ | ({"HF_ALLOW_CODE_EVAL": "1"} if run_code else {})
         harness = [sys.executable, "-m", "lm_eval", *command[1:]]
         code = subprocess.run(harness, stdout=subprocess.DEVNULL, env=allowed, check=False).returncode
@@ -90,7 +115,9 @@ def measure(model: str, tasks: Sequence[str], limit: int | None = None, level: f
             fix = "`lm-eval ls tasks` lists the names of all tasks. One that runs the model's code, such as humaneval, needs --run-code."
             raise UserError(what, where="--suite public", fix=fix)
         found = json.loads(files[-1].read_text())
-    return report_of(source.name, load.fingerprint(source), found, {"tasks": list(tasks), "limit": limit, "level": level})
+    return report_of(
+        source.name, load.fingerprint(source), found, {"tasks": list(tasks), "limit": limit, "level": level}
+    )
 
 
 def report_of(model: str, fingerprint: str, found: Mapping[str, Any], settings: Mapping[str, Any]) -> PublicReport:

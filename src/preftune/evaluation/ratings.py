@@ -58,7 +58,11 @@ class Grouping:
         w = np.minimum(share / share.sum(), 1 - 1e-6)
         total, weight = float((w**2).sum()), w**2 / (1 - w)
         trace, away = float((weight * (1 - 2 * w + total)).sum()), total / 2 - w
-        squares = 2 * weight.sum() * (weight * away**2).sum() + 2 * (weight * away).sum() ** 2 + (weight**2 * (1 + 4 * away)).sum()
+        squares = (
+            2 * weight.sum() * (weight * away**2).sum()
+            + 2 * (weight * away).sum() ** 2
+            + (weight**2 * (1 + 4 * away)).sum()
+        )
         return float((sums**2 / (1 - w)).sum()), max(trace**2 / float(squares), 1.0), 1 / total
 
 
@@ -83,7 +87,9 @@ class Spread(NamedTuple):
         for one in wanted:
             used = np.flatnonzero(one)  # two of perhaps a hundred models
             pull, share = all_pulls[:, used] @ one[used], design[:, used] @ one[used]
-            by_annotator, by_prompt, by_both = (of.variance(pull * self.residuals, pull * share) for of in self.groupings)
+            by_annotator, by_prompt, by_both = (
+                of.variance(pull * self.residuals, pull * share) for of in self.groupings
+            )
             variance = max(by_annotator[0] + by_prompt[0] - by_both[0], float(one @ self.independent @ one))
             found.append((variance**0.5, *map(min, by_annotator[1:], by_prompt[1:])))
         errors, freedom, groups = np.array(found).reshape(-1, 3).T
@@ -189,7 +195,9 @@ class Ladder:
     effects: list[Effect]
 
 
-def bradley_terry(comparisons: Sequence[ModelComparison], ridge: float = RIDGE, level: float = 0.95, effect_ridge: float = 1e-9) -> Ladder:
+def bradley_terry(
+    comparisons: Sequence[ModelComparison], ridge: float = RIDGE, level: float = 0.95, effect_ridge: float = 1e-9
+) -> Ladder:
     """Ratings that explain the judgements best: P(i beats j) = sigma(r_i - r_j + effects), ties half a win for each side.
 
     Maximises sum w log P - ridge / 2 * sum r^2 - effect_ridge / 2 * sum effect^2, with the weights w of `annotator_weights`. Intervals are
@@ -213,7 +221,11 @@ def bradley_terry(comparisons: Sequence[ModelComparison], ridge: float = RIDGE, 
     known = (design * (weights**2 * variances)[:, None]).T @ design + penalty
     pull = design * weights[:, None] @ inverse
     spread = Spread(
-        design * variances[:, None], pull, residuals, groupings(annotators, prompts), independent=dispersion * inverse @ known @ inverse
+        design * variances[:, None],
+        pull,
+        residuals,
+        groupings(annotators, prompts),
+        independent=dispersion * inverse @ known @ inverse,
     )
     size = len(models)
     wanted = np.eye(size + len(names))
@@ -223,10 +235,21 @@ def bradley_terry(comparisons: Sequence[ModelComparison], ridge: float = RIDGE, 
     counts = np.abs(design[:, :size]).sum(0).astype(int)
     order = np.argsort(-points, kind="stable")
     ratings = [
-        Rating(models[i], float(points[i]), float(points[i] - ELO * reach[i]), float(points[i] + ELO * reach[i]), 1, size, int(counts[i]))
+        Rating(
+            models[i],
+            float(points[i]),
+            float(points[i] - ELO * reach[i]),
+            float(points[i] + ELO * reach[i]),
+            1,
+            size,
+            int(counts[i]),
+        )
         for i in order
     ]
-    effects = [Effect(n, float(v), float(v - r), float(v + r)) for n, v, r in zip(names, fitted[size:], reach[size:], strict=True)]
+    effects = [
+        Effect(n, float(v), float(v - r), float(v + r))
+        for n, v, r in zip(names, fitted[size:], reach[size:], strict=True)
+    ]
     return Ladder(ratings, effects)
 
 
@@ -262,7 +285,9 @@ def fit(design: Floats, outcome: Floats, penalty: Floats, weights: Floats | None
         curvature: Floats = (design * (w * p * (1 - p))[:, None]).T @ design + penalty
         return curvature
 
-    fitted: Floats = root(gradient, np.zeros(design.shape[1]), jac=hessian, options={"xtol": 1e-13}).x  # relative to the estimates
+    fitted: Floats = root(
+        gradient, np.zeros(design.shape[1]), jac=hessian, options={"xtol": 1e-13}
+    ).x  # relative to the estimates
     inverse: Floats = np.linalg.inv(hessian(fitted)).astype(np.float64)
     return fitted, inverse
 
@@ -278,7 +303,11 @@ class ScoreMean(NamedTuple):
 
 
 def mean_scores(
-    scores: Sequence[float], models: Sequence[str], annotators: Sequence[Hashable], prompts: Sequence[Hashable], sign: int = 1
+    scores: Sequence[float],
+    models: Sequence[str],
+    annotators: Sequence[Hashable],
+    prompts: Sequence[Hashable],
+    sign: int = 1,
 ) -> Mapping[str, ScoreMean]:
     """The mean score of each model. With `sign` -1 the lowest is the best.
 
@@ -308,7 +337,9 @@ def mean_scores(
         ratio = float(np.exp(log_ratio))
         _, inverse, _, residuals = fit(ratio)
         left = np.square(residuals).sum() + 1e-9 * y.var()
-        return float((size - len(names)) * np.log(left) + np.log(1 + ratio * counts).sum() - np.linalg.slogdet(inverse)[1])
+        return float(
+            (size - len(names)) * np.log(left) + np.log(1 + ratio * counts).sum() - np.linalg.slogdet(inverse)[1]
+        )
 
     from scipy.optimize import minimize_scalar  # slow to import, and the app starts without it
 
@@ -319,11 +350,15 @@ def mean_scores(
     spread = Spread(x, x @ inverse, residuals, groupings(annotators, prompts), noise * inverse)
     reach, better = spread.reach(np.eye(len(names))), spread.better(sign * estimates)
     is_best = (better.sum(1) == max(len(names) - 1, 1)) & (len(counts) >= FEWEST)
-    values, lows, highs = (ends.clip(y.min(), y.max()).tolist() for ends in (estimates, estimates - reach, estimates + reach))
+    values, lows, highs = (
+        ends.clip(y.min(), y.max()).tolist() for ends in (estimates, estimates - reach, estimates + reach)
+    )
     return {name: ScoreMean(*row) for name, *row in zip(names, values, lows, highs, is_best.tolist(), strict=True)}
 
 
-def win_rate(outcomes: Sequence[float], annotators: Sequence[Hashable], prompts: Sequence[Hashable]) -> tuple[float, float, float]:
+def win_rate(
+    outcomes: Sequence[float], annotators: Sequence[Hashable], prompts: Sequence[Hashable]
+) -> tuple[float, float, float]:
     """How often the first of two models wins with people in general, and its 95% interval; with the weights of `annotator_weights`.
 
     The interval is that of Agresti and Coull (1998), two wins and two losses added, so that it also holds where one model always won.
@@ -333,7 +368,9 @@ def win_rate(outcomes: Sequence[float], annotators: Sequence[Hashable], prompts:
     middle = float(weights @ won + 2) / (size + 4)
     apart = weights @ np.square(won - middle) + 2 * middle**2 + 2 * (1 - middle) ** 2
     alone = np.array([[apart / (size + 3) / (size + 4) * np.square(weights).mean()]])
-    spread = Spread(np.ones((size, 1)), weights[:, None] / (size + 4), won - middle, groupings(annotators, prompts), alone)
+    spread = Spread(
+        np.ones((size, 1)), weights[:, None] / (size + 4), won - middle, groupings(annotators, prompts), alone
+    )
     reach = float(spread.reach(np.ones((1, 1)))[0])
     return float(weights @ won / size), max(middle - reach, 0.0), min(middle + reach, 1.0)
 

@@ -45,7 +45,11 @@ def named(examples: Sequence[Example]) -> list[Example]:
 
 
 def reward_slices(
-    scores: Values, tokenized: Sequence[TokenizedRecord], examples: Sequence[Example], prompts: Sequence[str], level: float = 0.95
+    scores: Values,
+    tokenized: Sequence[TokenizedRecord],
+    examples: Sequence[Example],
+    prompts: Sequence[str],
+    level: float = 0.95,
 ) -> list[Figure]:
     """RewardBench's scores if this is its data, and the accuracy that also counts people's ties if there are any."""
     pairs, ties = pairs_of(tokenized), ties_of(examples)
@@ -63,7 +67,9 @@ def reward_slices(
     return found
 
 
-def rewardbench(margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float) -> list[Figure]:
+def rewardbench(
+    margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
+) -> list[Figure]:
     """The score of each section of RewardBench and their mean, as its leaderboard has them; empty unless all sections are there."""
     subsets, right = pairs.of([tokenized_record.source for tokenized_record in tokenized]), correctness(margins)
     section = np.full(len(subsets), -1)
@@ -75,27 +81,43 @@ def rewardbench(margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedReco
     half = (subsets == _HALF).astype(float)
     each = [
         figures.statistic(
-            f"rewardbench/{name}", t("RewardBench, {name}", name), _of_section(number), [right, section.astype(float), half],
-            "accuracy on this section", "accuracy",
+            f"rewardbench/{name}",
+            t("RewardBench, {name}", name),
+            _of_section(number),
+            [right, section.astype(float), half],
+            "accuracy on this section",
+            "accuracy",
         )
         for number, name in enumerate(REWARDBENCH)
-    ]  # fmt: skip
+    ]
     score = lambda *columns: float(np.mean([_of_section(number)(*columns) for number in range(len(REWARDBENCH))]))
     about = "mean of the four sections"
-    return [figures.statistic("rewardbench", "RewardBench", score, [right, section.astype(float), half], about, "accuracy"), *each]
+    return [
+        figures.statistic("rewardbench", "RewardBench", score, [right, section.astype(float), half], about, "accuracy"),
+        *each,
+    ]
 
 
 def _of_section(number: int) -> Callable[[Floats, Floats, Floats], float]:
     def accuracy(right: Floats, section: Floats, half: Floats) -> float:
         parts = [right[(section == number) & (half == one)] for one in (0, 1)]
-        return float(np.mean([part.mean() for part in parts if part.size])) if any(part.size for part in parts) else float("nan")
+        return (
+            float(np.mean([part.mean() for part in parts if part.size]))
+            if any(part.size for part in parts)
+            else float("nan")
+        )
 
     return accuracy
 
 
 def ties_of(examples: Sequence[Example]) -> Pairs:
     """The pairs of responses that people found equally good."""
-    rows = [(r, i, j) for r, example in enumerate(examples) for (i, j), share in preferences(example).items() if share == 0.5]
+    rows = [
+        (r, i, j)
+        for r, example in enumerate(examples)
+        for (i, j), share in preferences(example).items()
+        if share == 0.5
+    ]
     return Pairs(*np.array(rows, dtype=np.int64).reshape(-1, 3).T)
 
 
@@ -110,5 +132,7 @@ def accuracy_with_ties(margins: Floats, tied: Floats) -> float:
     right_as_tie = np.concatenate([[0], np.cumsum(equal[order])])  # the k smallest differences are ties
     right_as_win = (~equal & (margins > 0))[order].astype(float)
     right = right_as_tie + np.concatenate([np.cumsum(right_as_win[::-1])[::-1], [0]])
-    allowed = np.concatenate([[True], np.diff(size[order]) > 0, [True]])  # equal differences lie on one side of the threshold
+    allowed = np.concatenate(
+        [[True], np.diff(size[order]) > 0, [True]]
+    )  # equal differences lie on one side of the threshold
     return float(right[allowed].max() / len(margins))

@@ -14,16 +14,24 @@ from preftune.methods.process import TARGET
 from preftune.models.values import Values
 
 
-def step_figures(scores: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95) -> list[Figure]:
+def step_figures(
+    scores: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
+) -> list[Figure]:
     """Figures from the scores (logits) of labelled steps, one [steps] array per record; `prompts` names the prompt of each record."""
     right = [np.concatenate(record.token_values[TARGET]) > 0.5 for record in tokenized]
     every, labels = np.concatenate(scores), np.concatenate(right).astype(float)
     figures = Figures(np.repeat(np.asarray(prompts), [len(one) for one in right]), level)
     agree = ((every > 0) == labels).astype(float)
     found = [
-        figures.mean("step_accuracy", "Step accuracy", agree, "share of steps that are judged as people did", "proportion"),
+        figures.mean(
+            "step_accuracy", "Step accuracy", agree, "share of steps that are judged as people did", "proportion"
+        ),
         figures.statistic(
-            "step_auc", "AUC of step scores", auc, [every, labels], "a right step has a higher score than a wrong one; guessing: 0.5"
+            "step_auc",
+            "AUC of step scores",
+            auc,
+            [every, labels],
+            "a right step has a higher score than a wrong one; guessing: 0.5",
         ),
     ]
     for key, name, label, about in (
@@ -38,19 +46,31 @@ def step_figures(scores: Values, tokenized: Sequence[TokenizedRecord], prompts: 
         exact = np.array([float(_first(part > 0) == _first(labels)) for _, part, labels in wrong])
         clusters = np.asarray([prompts[n] for n, _, _ in wrong])
         about = "of the solutions with a mistake: the first step below 0.5 is the first wrong one"
-        found.append(Figures(clusters, level).mean("first_mistake", "First mistake located", exact, about, "proportion"))
+        found.append(
+            Figures(clusters, level).mean("first_mistake", "First mistake located", exact, about, "proportion")
+        )
     return found
 
 
-def outcome_figures(scores: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95) -> list[Figure]:
+def outcome_figures(
+    scores: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
+) -> list[Figure]:
     """Figures from an outcome reward model's scores (probabilities) of responses that are labelled right or wrong."""
-    labels = np.concatenate([np.full(len(record.responses), np.nan) if record.labels is None else record.labels for record in tokenized])
+    labels = np.concatenate(
+        [np.full(len(record.responses), np.nan) if record.labels is None else record.labels for record in tokenized]
+    )
     known, every = ~np.isnan(labels), np.concatenate(scores)
     figures = Figures(np.repeat(np.asarray(prompts), [len(record.responses) for record in tokenized])[known], level)
     agree = ((every > 0.5) == (labels > 0.5))[known].astype(float)
     about = "a right solution has a higher score than a wrong one; guessing: 0.5"
     return [
-        figures.mean("outcome_accuracy", "Outcome accuracy", agree, "share of solutions that are judged as in the data", "proportion"),
+        figures.mean(
+            "outcome_accuracy",
+            "Outcome accuracy",
+            agree,
+            "share of solutions that are judged as in the data",
+            "proportion",
+        ),
         figures.statistic("outcome_auc", "AUC of solutions", auc, [every[known], labels[known]], about),
     ]
 

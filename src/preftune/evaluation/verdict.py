@@ -88,8 +88,13 @@ class Verdict:
         return {
             "better": t("{first} is better than {second}: it wins {result}.", **names),
             "worse": t("{second} is better than {first}, which wins only {result}.", **names),
-            "longer": t("Against {second}, {first} wins {result}, but perhaps only because its answers are longer.", **names),
-            "shorter": t("Against {second}, {first} wins only {result}, but perhaps only because its answers are shorter.", **names),
+            "longer": t(
+                "Against {second}, {first} wins {result}, but perhaps only because its answers are longer.", **names
+            ),
+            "shorter": t(
+                "Against {second}, {first} wins only {result}, but perhaps only because its answers are shorter.",
+                **names,
+            ),
             "equal": t("Nobody preferred {first} or {second} in any comparison.", **names),
             "open": t("It cannot be told yet whether {first} or {second} is better: {first} wins {result}.", **names),
         }[self.state]
@@ -99,7 +104,9 @@ class Verdict:
         """What it takes to settle an open question."""
         if self.needed is None:
             return t("If there is a difference, it is too small to matter.")
-        return plural("About {n} more question would be needed.", "About {n} more questions would be needed.", n=self.needed)
+        return plural(
+            "About {n} more question would be needed.", "About {n} more questions would be needed.", n=self.needed
+        )
 
 
 def got_better(said: Verdict, by: str) -> str:
@@ -121,7 +128,9 @@ def got_better(said: Verdict, by: str) -> str:
     return of_people[said.state] if by == "people" else of_reward_model.get(said.state, t("It cannot be told yet."))
 
 
-def verdict(outcomes: ArrayLike, gaps: ArrayLike | None, questions: Sequence[Hashable], level: float = LEVEL, pairs: int = 1) -> Verdict:
+def verdict(
+    outcomes: ArrayLike, gaps: ArrayLike | None, questions: Sequence[Hashable], level: float = LEVEL, pairs: int = 1
+) -> Verdict:
     """The verdict from [N] outcomes: 1 where the first answer is better, 0 where the second is, 0.5 for a tie.
 
     `gaps` are [N] differences in length, first minus second, None where they are not known; `questions` names the question of each outcome,
@@ -182,7 +191,9 @@ def _needed(differences: Floats, bar: float) -> int | None:
     Where hardly any is seen, as many as would show one that matters (`SMALL`); None if so many are judged already.
     """
     judged, spread = len(differences), float(np.sqrt(np.square(differences).mean()))
-    shown_by = lambda difference, spread: bisect_left(range(2 * MOST), True, lo=1, key=lambda n: _shows(n, difference, spread, bar))
+    shown_by = lambda difference, spread: bisect_left(
+        range(2 * MOST), True, lo=1, key=lambda n: _shows(n, difference, spread, bar)
+    )
     total = shown_by(abs(float(differences.mean())), spread)
     if total == 2 * MOST or total - judged > MOST:
         total = shown_by(SMALL, 0.5)
@@ -217,7 +228,9 @@ def _may_be_length(wins: bool, outcome: Floats, gap: Floats, questions: Sequence
     return bool(equal.low <= 0.5 if wins else equal.high >= 0.5)  # NaN where one side always wins
 
 
-def at_equal_length(outcomes: ArrayLike, gaps: ArrayLike, questions: Sequence[Hashable], level: float = LEVEL) -> Estimate:
+def at_equal_length(
+    outcomes: ArrayLike, gaps: ArrayLike, questions: Sequence[Hashable], level: float = LEVEL
+) -> Estimate:
     """Length-controlled win rate (arXiv:2404.04475): sigma(a) of the fit P(first wins) = sigma(a + b tanh(gap / std(gap))).
 
     `gaps` are [N] differences in length, first minus second.
@@ -285,7 +298,11 @@ class Standings:
 
 
 def standings(
-    models: Sequence[str], outcomes: Mapping[tuple[int, int], Floats], lengths: ArrayLike, prompts: Sequence[str], level: float = LEVEL
+    models: Sequence[str],
+    outcomes: Mapping[tuple[int, int], Floats],
+    lengths: ArrayLike,
+    prompts: Sequence[str],
+    level: float = LEVEL,
 ) -> Standings:
     """Compare M models on R prompts.
 
@@ -300,16 +317,22 @@ def standings(
     for (i, j), known in judged.items():
         outcome, gaps, clusters = outcomes[i, j][known], (size[:, i] - size[:, j])[known], names[known].tolist()
         duels.append(_duel(models[i], models[j], outcome, gaps, clusters, level, len(judged)))
-        comparisons += [ModelComparison(models[i], models[j], float(o), prompt=p) for o, p in zip(outcome, clusters, strict=True)]
+        comparisons += [
+            ModelComparison(models[i], models[j], float(o), prompt=p) for o, p in zip(outcome, clusters, strict=True)
+        ]
         agrees = np.sign(outcome - 0.5) * np.sign(gaps)
         longer += [(float(a), p) for a, p in zip(agrees, clusters, strict=True) if a]
     corrected = holm(np.array([each.p_value for each in duels]))
     duels = [replace(each, p_value=float(p)) for each, p in zip(duels, corrected, strict=True)]
-    ladder = ranked(bradley_terry(comparisons, level=level), {(each.first, each.second): each.verdict for each in duels})
+    ladder = ranked(
+        bradley_terry(comparisons, level=level), {(each.first, each.second): each.verdict for each in duels}
+    )
     return Standings(duels, ladder, accuracy_ci([a for a, _ in longer], [p for _, p in longer], level))
 
 
-def _duel(first: str, second: str, outcome: Floats, gaps: Floats, prompts: Sequence[str], level: float, pairs: int) -> Duel:
+def _duel(
+    first: str, second: str, outcome: Floats, gaps: Floats, prompts: Sequence[str], level: float, pairs: int
+) -> Duel:
     said = verdict(outcome, gaps, prompts, level, pairs)
     return Duel(
         first,
@@ -333,11 +356,15 @@ def sign_flip_test(outcomes: ArrayLike, prompts: Sequence[Hashable]) -> float:
     all such swaps whose win rate is at least as far from 50%. With one outcome for each prompt this is the sign test.
     """
     index, _ = numbered(prompts)
-    sums = np.rint(np.bincount(index, 2 * np.asarray(outcomes, dtype=np.float64) - 1)).astype(np.int64)  # wins minus losses of each prompt
+    sums = np.rint(np.bincount(index, 2 * np.asarray(outcomes, dtype=np.float64) - 1)).astype(
+        np.int64
+    )  # wins minus losses of each prompt
     shares = np.ones(1)  # probability that the swapped prompts' wins minus losses are 2 k - total in all
     for size, count in zip(*np.unique(np.abs(sums[sums != 0]), return_counts=True), strict=True):
         part, up = np.zeros(size * count + 1), np.arange(count + 1)
-        part[::size] = np.exp(gammaln(count + 1) - gammaln(up + 1) - gammaln(count - up + 1) - count * np.log(2))  # binomial
+        part[::size] = np.exp(
+            gammaln(count + 1) - gammaln(up + 1) - gammaln(count - up + 1) - count * np.log(2)
+        )  # binomial
         shares = np.convolve(shares, part)
     totals = 2 * np.arange(len(shares)) - (len(shares) - 1)
     return min(1.0, float(shares[np.abs(totals) >= abs(sums.sum())].sum()))
@@ -351,7 +378,9 @@ def detectable(outcomes: ArrayLike, prompts: Sequence[Hashable], level: float = 
     return spread if win_rate is None else win_rate - 0.5
 
 
-def min_detectable_win_rate(prompts: int, level: float = LEVEL, pairs: int = 1, votes_per_prompt: int = 1) -> float | None:
+def min_detectable_win_rate(
+    prompts: int, level: float = LEVEL, pairs: int = 1, votes_per_prompt: int = 1
+) -> float | None:
     """Return the smallest true win rate that `verdict` detects with probability `POWER`, or None if no outcome could decide it.
 
     This is for planning, so it assumes the outcomes that vary most: no ties, and votes on one prompt that always agree.
@@ -468,12 +497,20 @@ class Result:
         if self.low is None or self.high is None or other.low is None or other.high is None:
             return None
         wider = float(ndtri(0.5 + level / 2) / ndtri(0.975))
-        down, up = math.hypot(self.value - self.low, other.high - other.value), math.hypot(self.high - self.value, other.value - other.low)
+        down, up = (
+            math.hypot(self.value - self.low, other.high - other.value),
+            math.hypot(self.high - self.value, other.value - other.low),
+        )
         return Gap(gap, gap - wider * down, gap + wider * up)
 
     def _shares_with(self, other: Result) -> list[float] | None:
         """What each prompt adds to the difference of two losses, in the unit of their mean; None if the prompts are not the same."""
-        if self.shares is None or other.shares is None or self.shares.keys() != other.shares.keys() or len(self.shares) < 2:
+        if (
+            self.shares is None
+            or other.shares is None
+            or self.shares.keys() != other.shares.keys()
+            or len(self.shares) < 2
+        ):
             return None
         return [len(self.shares) * (share - other.shares[prompt]) for prompt, share in self.shares.items()]
 
@@ -560,7 +597,10 @@ class RunRanking:
         if any(self.gap(other) is None for other in others):
             return t("This figure has no interval: small differences may be chance.")
         if len(self.like_the_best) < len(others):
-            return t("It cannot be told apart from {names}: these differences may be chance.", names=t(", ").join(self.like_the_best))
+            return t(
+                "It cannot be told apart from {names}: these differences may be chance.",
+                names=t(", ").join(self.like_the_best),
+            )
         if self.seeds:
             return t("But these settings cannot be told apart: more seeds would tell.")
         return t("But the runs cannot be told apart: the differences may be chance. More held-out records would tell.")

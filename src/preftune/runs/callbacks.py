@@ -101,8 +101,14 @@ def _open(word: str) -> Any:
         try:
             callback = callback()
         except Exception as error:
-            raise UserError(t("the callback cannot be made: {kind}: {error}", type(error).__name__, error), where=word) from error
+            raise UserError(
+                t("the callback cannot be made: {kind}: {error}", type(error).__name__, error), where=word
+            ) from error
     if not any(hasattr(callback, name) for name in MOMENTS):
-        theirs = [t("{name} is {ours} here", name, ours) for name, ours in _ELSEWHERE.items() if name in vars(type(callback))]
-        raise UserError(t("a callback needs one of the methods {names}", ", ".join(MOMENTS)), where=word, fix=listed(theirs, ". "))
+        theirs = [
+            t("{name} is {ours} here", name, ours) for name, ours in _ELSEWHERE.items() if name in vars(type(callback))
+        ]
+        raise UserError(
+            t("a callback needs one of the methods {names}", ", ".join(MOMENTS)), where=word, fix=listed(theirs, ". ")
+        )
     return callback

@@ -13,7 +13,18 @@ from preftune.runs.directory import FINAL, RunDirectory
 from preftune.runs.durable import replace_file
 from preftune.runs.manifest import RunManifest
 from preftune.runs.metrics import read_metrics
-from preftune.runs.other_programs import HUB, IMAGES, SCORES, TEXT, TEXT_OF_IMAGES, Way, as_markdown, name_of, score_formula, ways
+from preftune.runs.other_programs import (
+    HUB,
+    IMAGES,
+    SCORES,
+    TEXT,
+    TEXT_OF_IMAGES,
+    Way,
+    as_markdown,
+    name_of,
+    score_formula,
+    ways,
+)
 
 CARD = "README.md"
 _HUB_ID = re.compile(r"[\w.-]+/[\w.-]+")
@@ -29,7 +40,9 @@ def write_card(directory: RunDirectory, step: int | None = None) -> None:
     rows = read_metrics(directory.metrics.path) if directory.metrics.path.exists() else []
     evaluations = [row for row in rows if row["kind"] == "eval" and (step is None or row["step"] <= step)]
     kind, formula = kind_of(directory.final), score_formula(directory.final)
-    replace_file(directory.final / CARD, card(directory.path.resolve().name, manifest, evaluations[-1:], kind, formula).encode())
+    replace_file(
+        directory.final / CARD, card(directory.path.resolve().name, manifest, evaluations[-1:], kind, formula).encode()
+    )
 
 
 def is_ours(model: Path) -> bool:
@@ -51,7 +64,9 @@ def ways_of(folder: Path, model: str, name: str) -> tuple[Way, ...]:
     return ways(model, name, kind_of(folder), score_formula(folder))
 
 
-def card(name: str, run: RunManifest, evaluations: Sequence[Mapping[str, Any]], kind: str = TEXT, formula: str = "logits[0]") -> str:
+def card(
+    name: str, run: RunManifest, evaluations: Sequence[Mapping[str, Any]], kind: str = TEXT, formula: str = "logits[0]"
+) -> str:
     """The text of the card. `kind` says what the model makes, as the Hub calls it; `formula` how a reward model makes its score."""
     from huggingface_hub import ModelCardData
 
@@ -92,7 +107,11 @@ def on_the_hub(text: str, repo: str, formula: str = "logits[0]") -> str:
     before, found, after = text.partition(_USE)
     kind = next((kind for kind in (SCORES, IMAGES, TEXT_OF_IMAGES) if f"pipeline_tag: {kind}" in before), TEXT)
     rest = re.search(r"^## ", after, re.MULTILINE)
-    return f"{before}{_use(repo, name_of(repo), kind, formula)}\n{after[rest.start() :] if rest else ''}" if found else text
+    return (
+        f"{before}{_use(repo, name_of(repo), kind, formula)}\n{after[rest.start() :] if rest else ''}"
+        if found
+        else text
+    )
 
 
 def _results(row: Mapping[str, Any]) -> str:
@@ -102,7 +121,9 @@ def _results(row: Mapping[str, Any]) -> str:
         if key in _NOT_RESULTS or key.endswith(("_low", "_high")) or not isinstance(value, int | float):
             continue
         low, high = row.get(f"{key}_low"), row.get(f"{key}_high")
-        lines.append(f"| {key} | {value:.4g} | {f'{low:.4g} to {high:.4g}' if low is not None and high is not None else ''} |\n")
+        lines.append(
+            f"| {key} | {value:.4g} | {f'{low:.4g} to {high:.4g}' if low is not None and high is not None else ''} |\n"
+        )
     records = f"On {row['records']:.0f} held-out records, after step {row['step']}.\n\n" if "records" in row else ""
     return f"## Evaluation\n\n{records}| metric | value | 95% interval |\n| --- | --- | --- |\n{''.join(lines)}"
 

@@ -61,7 +61,10 @@ class Checkpoint:
         """The tensors of every group, read from disk now; of those that are divided over the processes as `like` says, this one's parts."""
         if any(self.path.glob(f"{PREFIX}*")):
             return {**{group: {} for group in self.groups}, **read_shards(self.path, like)}
-        return {group: {name: part_of(whole, like(group, name)) for name, whole in self.tensors(group).items()} for group in self.groups}
+        return {
+            group: {name: part_of(whole, like(group, name)) for name, whole in self.tensors(group).items()}
+            for group in self.groups
+        }
 
 
 def step_path(root: Path, step: int) -> Path:
@@ -125,7 +128,9 @@ def load(path: Path, *, verify: bool = True) -> Checkpoint:
     with explained("reading the checkpoint", path):
         manifest = _manifest(path, verify)
         state = read_state(path)
-    groups = manifest.get("groups") or [name.removesuffix(_SUFFIX) for name in manifest["files"] if name.endswith(_SUFFIX)]
+    groups = manifest.get("groups") or [
+        name.removesuffix(_SUFFIX) for name in manifest["files"] if name.endswith(_SUFFIX)
+    ]
     return Checkpoint(manifest["step"], path, state, tuple(groups))
 
 
@@ -309,7 +314,15 @@ def _write_group(path: Path, named: Mapping[str, Tensor]) -> None:
 
 
 def _refuse_nonfinite(tensors: Mapping[str, Mapping[str, Tensor]], world: Processes | None) -> None:
-    bad = next((f"{group}: tensor {name}" for group, named in tensors.items() for name, t in named.items() if not _is_finite(t)), None)
+    bad = next(
+        (
+            f"{group}: tensor {name}"
+            for group, named in tensors.items()
+            for name, t in named.items()
+            if not _is_finite(t)
+        ),
+        None,
+    )
     if world is not None:
         bad = next(filter(None, world.gather(bad)), None)
     if bad:
@@ -321,7 +334,9 @@ def _is_finite(tensor: Tensor) -> bool:
     if not plain.is_floating_point() or plain.numel() == 0:
         return True
     plain = plain.float() if plain.element_size() == 1 else plain  # float8 has no aminmax
-    return bool(torch.stack(torch.aminmax(plain)).isfinite().all())  # unlike a sum it cannot overflow, and it copies nothing
+    return bool(
+        torch.stack(torch.aminmax(plain)).isfinite().all()
+    )  # unlike a sum it cannot overflow, and it copies nothing
 
 
 def _manifest(path: Path, verify: bool) -> dict[str, Any]:
@@ -349,7 +364,9 @@ def _manifest(path: Path, verify: bool) -> dict[str, Any]:
         if (actual := (path / file).stat().st_size) != size:
             raise broken(t("{file} has {given} bytes, not {size}", file, actual, size))
     with ThreadPoolExecutor(8) as pool:
-        for file, digest in zip(expected, pool.map(lambda file: sha256_of(path / file), expected if verify else ()), strict=verify):
+        for file, digest in zip(
+            expected, pool.map(lambda file: sha256_of(path / file), expected if verify else ()), strict=verify
+        ):
             if digest != expected[file][1]:
                 raise broken(t("{file} was altered (its SHA-256 differs)", file))
     return manifest

@@ -34,7 +34,11 @@ def find_device(wanted: str = "auto") -> torch.device:
     if wanted == "auto" and VARIABLE in os.environ:
         wanted, where = os.environ[VARIABLE], VARIABLE
     if wanted not in ("auto", "cpu", *GPUS):
-        raise UserError(t("there is no device {wanted!r}", wanted), where=where, fix=t("Choose from auto, cpu, {gpus}.", ", ".join(GPUS)))
+        raise UserError(
+            t("there is no device {wanted!r}", wanted),
+            where=where,
+            fix=t("Choose from auto, cpu, {gpus}.", ", ".join(GPUS)),
+        )
     place = {kind: torch.device(kind, 0 if kind == "mps" else int(os.environ.get("LOCAL_RANK", 0))) for kind in GPUS}
     usable = [kind for kind in GPUS if torch.get_device_module(kind).is_available()]
     if "mps" in usable and int(os.environ.get("WORLD_SIZE", 1)) > 1:
@@ -42,7 +46,9 @@ def find_device(wanted: str = "auto") -> torch.device:
     if wanted == "auto":
         return next((place[kind] for kind in usable if kind == "cuda" or computes_right(place[kind])), CPU)
     if wanted != "cpu" and wanted not in usable:
-        raise UserError(t("there is no {wanted} device here", wanted.upper()), where=where, fix="Use device=auto or device=cpu.")
+        raise UserError(
+            t("there is no {wanted} device here", wanted.upper()), where=where, fix="Use device=auto or device=cpu."
+        )
     return CPU if wanted == "cpu" else place[wanted]
 
 
@@ -52,7 +58,10 @@ def computes_right(device: torch.device) -> bool:
 
     def results(place: torch.device) -> list[Tensor]:
         draw = torch.Generator().manual_seed(0)
-        x, weight, head = (torch.randn(size, generator=draw).to(place).requires_grad_() for size in ((1, 4, 24, 16), (16, 16), (99, 16)))
+        x, weight, head = (
+            torch.randn(size, generator=draw).to(place).requires_grad_()
+            for size in ((1, 4, 24, 16), (16, 16), (99, 16))
+        )
         seen = torch.ones(24, 24, dtype=torch.bool).tril().to(place)
         attended = F.scaled_dot_product_attention(x @ weight, x, F.silu(x), attn_mask=seen)
         states = (attended * torch.rsqrt(attended.square().mean(-1, keepdim=True) + 1e-5)).flatten(0, 2)
@@ -60,11 +69,16 @@ def computes_right(device: torch.device) -> bool:
         logprobs = torch.log_softmax(states @ head.T, -1).gather(1, targets[:, None])
         logprobs.mean().backward()
         torch.optim.AdamW([weight], lr=0.1, fused=True).step()
-        return [logprobs.detach(), weight.detach(), *(tensor.grad for tensor in (x, weight, head) if tensor.grad is not None)]
+        return [
+            logprobs.detach(),
+            weight.detach(),
+            *(tensor.grad for tensor in (x, weight, head) if tensor.grad is not None),
+        ]
 
     try:
         return all(
-            torch.allclose(ours.cpu(), right, rtol=1e-3, atol=1e-4) for ours, right in zip(results(device), results(CPU), strict=True)
+            torch.allclose(ours.cpu(), right, rtol=1e-3, atol=1e-4)
+            for ours, right in zip(results(device), results(CPU), strict=True)
         )
     except (RuntimeError, TypeError, NotImplementedError):  # an operation that PyTorch lacks there
         return False
@@ -90,7 +104,11 @@ def compute_dtype(precision: str, device: torch.device) -> torch.dtype:
     if precision == "auto":
         return detect_dtype(device)
     if precision not in DTYPES:
-        raise UserError(t("unknown precision {precision!r}", precision), where=PRECISION_VARIABLE, fix="Choose from auto, fp32, bf16.")
+        raise UserError(
+            t("unknown precision {precision!r}", precision),
+            where=PRECISION_VARIABLE,
+            fix="Choose from auto, fp32, bf16.",
+        )
     return DTYPES[precision]
 
 

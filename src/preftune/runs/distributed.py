@@ -83,7 +83,9 @@ class Processes:
         if place.type in BACKENDS:
             torch.get_device_module(place).set_device(place)
         size = int(os.environ.get("WORLD_SIZE", 1))
-        fix = t("Start it with `torchrun --nproc-per-node {n} -m preftune train ...`, or a multiple.", sequence_parallel)
+        fix = t(
+            "Start it with `torchrun --nproc-per-node {n} -m preftune train ...`, or a multiple.", sequence_parallel
+        )
         require_groups(sequence_parallel, size, fix)
         if size == 1:
             return Processes(place)
@@ -92,7 +94,9 @@ class Processes:
         backend, known = BACKENDS.get(place.type, "gloo"), os.environ
         if known["MASTER_ADDR"] == "127.0.0.1" and "TORCHELASTIC_USE_AGENT_STORE" not in known:
             rank = int(known["RANK"])
-            dist.init_process_group(backend, timeout=PATIENCE, store=_local_store(rank, size), rank=rank, world_size=size)
+            dist.init_process_group(
+                backend, timeout=PATIENCE, store=_local_store(rank, size), rank=rank, world_size=size
+            )
         else:
             dist.init_process_group(backend, timeout=PATIENCE)
         world = Processes(place, dist.get_rank(), size, sequence=_sequence_group(sequence_parallel))
@@ -261,7 +265,9 @@ class Peers:
             connection.sendall(token + rank.to_bytes(4))
             self._connections[0] = connection
         for other, connection in self._connections.items():
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # a machine that lost its power closes nothing
+            connection.setsockopt(
+                socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1
+            )  # a machine that lost its power closes nothing
             threading.Thread(target=self._watch, args=(other, connection), name=f"watch-{other}", daemon=True).start()
         atexit.register(self.leave)
 
@@ -289,7 +295,14 @@ class Peers:
         elif message:  # the first process says why it ends
             self._end((message + _read(connection, 1000)).decode(errors="replace"))
         else:
-            self._end(t("Process {number} of {all} was killed or crashed, so the run ends. {again}", other + 1, self.size, AGAIN))
+            self._end(
+                t(
+                    "Process {number} of {all} was killed or crashed, so the run ends. {again}",
+                    other + 1,
+                    self.size,
+                    AGAIN,
+                )
+            )
 
     def _end(self, why: str) -> None:
         if self._left:

@@ -88,7 +88,10 @@ def sync_directory(path: Path) -> None:
     try:
         sync_file(path)
     except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some network file systems cannot, and need not, sync a directory
+        if error.errno not in (
+            errno.EINVAL,
+            errno.ENOTSUP,
+        ):  # some network file systems cannot, and need not, sync a directory
             raise
 
 

@@ -83,7 +83,9 @@ class Caller:
         socket = None if "://" in address else address.removeprefix("unix:")
         self._public, self._longest = public, longest
         host = urlsplit(address).hostname or ""
-        limits = httpx2.Limits(max_connections=None, max_keepalive_connections=20 if public else 0)  # vLLM may be started again
+        limits = httpx2.Limits(
+            max_connections=None, max_keepalive_connections=20 if public else 0
+        )  # vLLM may be started again
         try:
             self._client = httpx2.AsyncClient(
                 base_url="http://localhost" if socket else address,
@@ -125,12 +127,17 @@ class Caller:
         finally:
             request.cancel()
 
-    async def _exchange(self, path: str, body: Mapping[str, Any] | None, timeout: float, headers: Mapping[str, str]) -> Answer:
+    async def _exchange(
+        self, path: str, body: Mapping[str, Any] | None, timeout: float, headers: Mapping[str, str]
+    ) -> Answer:
         if not self._public and (key := os.environ.get(KEY_OF_VLLM)):
             headers = {"authorization": f"Bearer {key}"}
         data, connect = bytearray(), httpx2.Timeout(None, connect=min(CONNECT, timeout))
         method = "GET" if body is None else "POST"
-        async with asyncio.timeout(timeout), self._client.stream(method, path, json=body, headers=headers, timeout=connect) as answer:
+        async with (
+            asyncio.timeout(timeout),
+            self._client.stream(method, path, json=body, headers=headers, timeout=connect) as answer,
+        ):
             async for piece in answer.aiter_bytes():
                 data += piece
                 if len(data) > self._longest:
@@ -138,7 +145,12 @@ class Caller:
             return Answer(answer.status_code, bytes(data), answer.headers)
 
     def ask(
-        self, path: str, body: Mapping[str, Any] | None = None, *, timeout: float, leaving: threading.Event | None = None
+        self,
+        path: str,
+        body: Mapping[str, Any] | None = None,
+        *,
+        timeout: float,
+        leaving: threading.Event | None = None,
     ) -> tuple[int, Any]:
         """Status, and JSON or else text, of what `send` gives."""
         answer = self.send(path, body, timeout=timeout, leaving=leaving)

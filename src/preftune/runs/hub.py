@@ -15,7 +15,13 @@ from preftune.errors import UserError
 from preftune.language import t
 
 _FILES = (
-    *("config.json", "adapter_config.json", "generation_config.json", "model.safetensors.index.json", "pytorch_model.bin.index.json"),
+    *(
+        "config.json",
+        "adapter_config.json",
+        "generation_config.json",
+        "model.safetensors.index.json",
+        "pytorch_model.bin.index.json",
+    ),
     *(
         "tokenizer.json",
         "tokenizer_config.json",
@@ -62,10 +68,14 @@ def model_folder(name: str, *, weights: bool) -> Path:
         folder = found[0].parent
         _commits[name] = folder.name
         if weights and not any(map(files.get, _WEIGHTS)):
-            index = next((file for file in found if file.name.endswith(".index.json")), None)  # safetensors, if there are any
+            index = next(
+                (file for file in found if file.name.endswith(".index.json")), None
+            )  # safetensors, if there are any
             parts = sorted(set(json.loads(index.read_text())["weight_map"].values())) if index else []
             if not parts or not all(map(files.get, parts)):
-                raise UserError("the model's weights are not on this machine", where=name, fix=_without_network(repository))
+                raise UserError(
+                    "the model's weights are not on this machine", where=name, fix=_without_network(repository)
+                )
     return folder
 
 
@@ -87,9 +97,13 @@ class _Files:
 
         self.repository, self.revision, self.commit = repository, began_with or revision, began_with
         self.names: set[str] | None = None
-        with suppress(HfHubHTTPError, OSError):  # offline, or a mirror that lists nothing: its files are asked for one by one
+        with suppress(
+            HfHubHTTPError, OSError
+        ):  # offline, or a mirror that lists nothing: its files are asked for one by one
             info = HfApi().model_info(repository, revision=revision)
-            if began_with in (None, info.sha) or self._newest(revision) == began_with:  # by its branch, since some mirrors know no commits
+            if (
+                began_with in (None, info.sha) or self._newest(revision) == began_with
+            ):  # by its branch, since some mirrors know no commits
                 self.revision, self.names = revision, {file.rfilename for file in info.siblings or []}
 
     def _newest(self, revision: str | None) -> str | None:
@@ -107,8 +121,12 @@ class _Files:
             return None
         kept = try_to_load_from_cache(self.repository, name, revision=self.commit) if self.commit else None
         try:
-            found = Path(kept if isinstance(kept, str) else hf_hub_download(self.repository, name, revision=self.revision))
-            self.commit = self.commit or found.parents[name.count("/")].name  # the first file decides of which commit the others are
+            found = Path(
+                kept if isinstance(kept, str) else hf_hub_download(self.repository, name, revision=self.revision)
+            )
+            self.commit = (
+                self.commit or found.parents[name.count("/")].name
+            )  # the first file decides of which commit the others are
             return found
         except EntryNotFoundError as error:
             if isinstance(error, LocalEntryNotFoundError) and not constants.is_offline_mode():
@@ -230,6 +248,8 @@ def way_on(error: BaseException, page: str) -> str:
         return t("Check the name. If it is private, {login}.", login)
     if 404 in codes:
         return "Check the name."
-    if is_offline() or has(OfflineModeIsEnabled, httpx2.TransportError, LocalEntryNotFoundError, ConnectionError, TimeoutError):
+    if is_offline() or has(
+        OfflineModeIsEnabled, httpx2.TransportError, LocalEntryNotFoundError, ConnectionError, TimeoutError
+    ):
         return _without_network(page)
     return ""

@@ -28,13 +28,16 @@ SplitRule = Literal["first_turn", "prompt"] | int
 exact prompt and this seed, in releases until 82972ff."""
 
 _SECRET_NAME = re.compile(
-    r"((hf|hub|auth|access|api|bearer|wandb|secret)[_-]?)?token|secret|password|passwd|(\w+[_-])?(api|access|private|secret)[_-]?key", re.I
+    r"((hf|hub|auth|access|api|bearer|wandb|secret)[_-]?)?token|secret|password|passwd|(\w+[_-])?(api|access|private|secret)[_-]?key",
+    re.I,
 )
 _SECRET_VALUE = re.compile(
     r"\b(hf_|sk-|ghp_|github_pat_|glpat-|xox[abp]-)[\w-]{8,}"  # well-known formats of keys
     r"|(?<=://)[^/?#\s]+(?=@)"  # user:password@ of an address
 )
-_QUERY_SECRET = re.compile(r"([?&][\w.-]*(?:key|token|secret|password|passwd|pwd|signature|sig|code|auth)=)[^&#\s\"']+", re.I)
+_QUERY_SECRET = re.compile(
+    r"([?&][\w.-]*(?:key|token|secret|password|passwd|pwd|signature|sig|code|auth)=)[^&#\s\"']+", re.I
+)
 
 
 class _Frozen(BaseModel):
@@ -113,7 +116,15 @@ class RunManifest(_Frozen):
         `others` are fields of this class.
         """
         plain = without_secrets(json.loads(json.dumps(config, default=str), parse_constant=str))
-        return cls(method=method, config=plain, config_hash=config_hash(plain), data=dict(data), rules=2, sessions=(session,), **others)
+        return cls(
+            method=method,
+            config=plain,
+            config_hash=config_hash(plain),
+            data=dict(data),
+            rules=2,
+            sessions=(session,),
+            **others,
+        )
 
     def resumed(self, current: "RunManifest") -> "RunManifest":
         """`current`, with the sessions of this earlier manifest before its own, and what was settled when the run began."""
@@ -142,7 +153,9 @@ def read_manifest(path: Path) -> RunManifest | None:
     except ValidationError as error:
         first = error.errors()[0]
         why = ": ".join(filter(None, (".".join(map(str, first["loc"])), first["msg"])))
-        raise UserError(t("not a run manifest of this version ({why})", why), where=str(file), fix="Choose another output.") from None
+        raise UserError(
+            t("not a run manifest of this version ({why})", why), where=str(file), fix="Choose another output."
+        ) from None
 
 
 def config_hash(config: Mapping[str, Any]) -> str:
@@ -189,7 +202,9 @@ def changes(previous: RunManifest, current: RunManifest, may_change: Collection[
     """What a resumed run may not change, as `config lr: 0.1 -> 0.2`. It may change secrets, and `may_change`: dotted keys or sections."""
     if previous.method != current.method:
         yield f"method: {previous.method} -> {current.method}"
-    before, now = ({key: value for key, value in flat(one.config) if not is_in(key, may_change)} for one in (previous, current))
+    before, now = (
+        {key: value for key, value in flat(one.config) if not is_in(key, may_change)} for one in (previous, current)
+    )
     for key in sorted(before.keys() | now.keys()):
         if before.get(key, _ABSENT) != now.get(key, _ABSENT):
             yield f"config {key}: {_shown(before.get(key, _ABSENT))} -> {_shown(now.get(key, _ABSENT))}"
@@ -199,7 +214,11 @@ def changes(previous: RunManifest, current: RunManifest, may_change: Collection[
             yield f"data {file}: {_short(old)} -> {_short(new)}"
     for file in previous.read_as.keys() & current.read_as.keys():
         if previous.read_as[file]["records"] != current.read_as[file]["records"]:
-            yield t("{file} is read as other records: as {format} with other columns", file, current.read_as[file]["reading"]["format"])
+            yield t(
+                "{file} is read as other records: as {format} with other columns",
+                file,
+                current.read_as[file]["reading"]["format"],
+            )
     if previous.model_hash != current.model_hash:
         yield f"model weights: {_short(previous.model_hash)} -> {_short(current.model_hash)}"
 
@@ -214,7 +233,11 @@ def _comparable(previous: Mapping[str, str], current: Mapping[str, str]) -> set[
     compared with today's hashes of each judge.
     """
     names = {*previous, *current}
-    return {name for name in names - {"judge", "judges"} if not name.endswith(".use")} if {"judge", "judges"} & names else names
+    return (
+        {name for name in names - {"judge", "judges"} if not name.endswith(".use")}
+        if {"judge", "judges"} & names
+        else names
+    )
 
 
 def flat(value: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

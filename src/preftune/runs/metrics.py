@@ -33,7 +33,11 @@ class MetricsLog:
         A NaN or infinity is written as null, and the row's `nonfinite` maps its key to "nan", "inf" or "-inf".
         """
         row = {"step": step, "kind": kind, **values}
-        nonfinite = {key: str(float(value)) for key, value in values.items() if isinstance(value, float) and not math.isfinite(value)}
+        nonfinite = {
+            key: str(float(value))
+            for key, value in values.items()
+            if isinstance(value, float) and not math.isfinite(value)
+        }
         if nonfinite:
             row |= {**dict.fromkeys(nonfinite), "nonfinite": nonfinite}
         line = json.dumps(row, ensure_ascii=False, allow_nan=False).encode() + b"\n"
@@ -62,7 +66,10 @@ class MetricsLog:
         with explained("writing the metrics", self.path):
             last = {"train": step, "eval": step if evaluated else step - 1}
             replace_file(
-                self.path, b"".join(line for line, row in _rows(self.path.read_bytes(), self.path) if row["step"] <= last[row["kind"]])
+                self.path,
+                b"".join(
+                    line for line, row in _rows(self.path.read_bytes(), self.path) if row["step"] <= last[row["kind"]]
+                ),
             )
 
     def close(self) -> None:

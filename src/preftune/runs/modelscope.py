@@ -65,7 +65,9 @@ def _download(name: str, kind: Kind, folder: Path, wanted: Callable[[Sequence[st
         chosen = [files[path] for path in wanted(list(files))]
         if not chosen:
             raise UserError(
-                "it has no files that can be used", where=text, fix=t("See {address}{kind}/{name}.", client.base_url, kind, name)
+                "it has no files that can be used",
+                where=text,
+                fix=t("See {address}{kind}/{name}.", client.base_url, kind, name),
             )
         done, total = 0, sum(file.size for file in chosen)
         with meter(progress_console(), t("{name}, MB", name), max(1, total // 10**6)) as shown:
@@ -88,7 +90,9 @@ def _client() -> Any:
     cookies = httpx2.Cookies()
     if token := os.environ.get("MODELSCOPE_API_TOKEN"):
         cookies.set("m_session_id", token, domain=urlsplit(address).hostname or "")
-    return httpx2.Client(base_url=address, cookies=cookies, timeout=httpx2.Timeout(60, connect=10), follow_redirects=True)
+    return httpx2.Client(
+        base_url=address, cookies=cookies, timeout=httpx2.Timeout(60, connect=10), follow_redirects=True
+    )
 
 
 def _files(client: Any, name: str, kind: Kind) -> list[_File]:
@@ -100,13 +104,21 @@ def _files(client: Any, name: str, kind: Kind) -> list[_File]:
         entries, page = [], 1
         while len(entries) == (page - 1) * _PAGE:
             place = f"/api/v1/datasets/{number}/repo/tree"
-            entries += _asked(client, place, Revision=_REVISION, Root="/", Recursive="True", PageNumber=page, PageSize=_PAGE)["Files"]
+            entries += _asked(
+                client, place, Revision=_REVISION, Root="/", Recursive="True", PageNumber=page, PageSize=_PAGE
+            )["Files"]
             page += 1
-    files = [_File(entry["Path"], int(entry.get("Size") or 0), entry.get("Sha256") or "") for entry in entries if entry["Type"] != "tree"]
+    files = [
+        _File(entry["Path"], int(entry.get("Size") or 0), entry.get("Sha256") or "")
+        for entry in entries
+        if entry["Type"] != "tree"
+    ]
     for file in files:
         parts = PurePosixPath(file.path)
         if parts.is_absolute() or ".." in parts.parts or "\\" in file.path:
-            raise UserError(t("the server names a file outside of the folder: {path!r}", file.path), where=f"{PREFIX}{name}")
+            raise UserError(
+                t("the server names a file outside of the folder: {path!r}", file.path), where=f"{PREFIX}{name}"
+            )
     return files
 
 
@@ -146,7 +158,9 @@ def _fetch(client: Any, name: str, kind: Kind, file: _File, target: Path) -> Ite
             time.sleep(attempt)
     if file.sha256 and sha256_of(part) != file.sha256:
         part.unlink()
-        raise UserError(t("{path} arrived damaged", file.path), where=f"{PREFIX}{name}", fix="Run the same command again.")
+        raise UserError(
+            t("{path} arrived damaged", file.path), where=f"{PREFIX}{name}", fix="Run the same command again."
+        )
     part.replace(target)
 
 
@@ -168,12 +182,22 @@ def _explained(text: str) -> Iterator[None]:
     except httpx2.HTTPStatusError as error:
         status = error.response.status_code
         missing = status in (400, 404)
-        fix = "Check the name." if missing else "If it is private, set MODELSCOPE_API_TOKEN to your token." if status in (401, 403) else ""
+        fix = (
+            "Check the name."
+            if missing
+            else "If it is private, set MODELSCOPE_API_TOKEN to your token."
+            if status in (401, 403)
+            else ""
+        )
         raise UserError(
-            "there is no such name on ModelScope" if missing else t("ModelScope answers {status}", status), where=text, fix=fix
+            "there is no such name on ModelScope" if missing else t("ModelScope answers {status}", status),
+            where=text,
+            fix=fix,
         ) from None
     except httpx2.HTTPError as error:
         fix = "Check the network, and run the same command again: it continues the download."
         raise UserError(t("ModelScope cannot be reached: {error}", error), where=text, fix=fix) from None
     except (ValueError, KeyError, TypeError) as error:
-        raise UserError(t("ModelScope's answer is not understood: {error}", error), where=text, fix="Check MODELSCOPE_ENDPOINT.") from None
+        raise UserError(
+            t("ModelScope's answer is not understood: {error}", error), where=text, fix="Check MODELSCOPE_ENDPOINT."
+        ) from None

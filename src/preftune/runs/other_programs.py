@@ -41,7 +41,9 @@ def score_formula(model: Path) -> str:
     if scoring.get("safety") or scoring.get("steps") or scoring.get("label"):
         return ""
     weights = scoring.get("weights") or [1.0] * max(1, len(scoring.get("attributes", ())))
-    formula = " + ".join(f"logits[{n}]" if weight == 1 else f"{weight} * logits[{n}]" for n, weight in enumerate(weights))
+    formula = " + ".join(
+        f"logits[{n}]" if weight == 1 else f"{weight} * logits[{n}]" for n, weight in enumerate(weights)
+    )
     mean, deviation = scoring.get("mean", 0.0), scoring.get("std", 1.0)
     if (mean, deviation) != (0.0, 1.0):
         formula = f"({formula} - {mean}) / {deviation}"
@@ -123,6 +125,7 @@ def as_markdown(found: tuple[Way, ...], heading: str = "###") -> str:
     """The ways as sections of a page."""
     code = lambda text, language="": f"```{language}\n{text}\n```\n"
     parts = [
-        f"{heading} {way.name}\n\n{code(way.install) + chr(10) if way.install else ''}{code(way.commands, way.language)}" for way in found
+        f"{heading} {way.name}\n\n{code(way.install) + chr(10) if way.install else ''}{code(way.commands, way.language)}"
+        for way in found
     ]
     return "\n".join(parts)

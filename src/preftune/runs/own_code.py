@@ -40,7 +40,11 @@ def load(word: str, what: str) -> Any:
 
 def settings_for(function: Callable[..., Any], settings: Any) -> dict[str, Any]:
     """Those of a method's settings for which the function has a parameter."""
-    return {name: getattr(settings, name) for name in inspect.signature(function).parameters if name in type(settings).model_fields}
+    return {
+        name: getattr(settings, name)
+        for name in inspect.signature(function).parameters
+        if name in type(settings).model_fields
+    }
 
 
 def _module(place: str, what: str) -> ModuleType:
@@ -80,7 +84,13 @@ def _importing_beside(folder: Path) -> Iterator[None]:
         if str(folder) not in sys.path:
             sys.path.append(str(folder))
         new = [(name, getattr(sys.modules[name], "__file__", None)) for name in {*sys.modules} - before]
-        _beside.update({name: folder for name, file in new if file and folder in Path(file).parents and "site-packages" not in file})
+        _beside.update(
+            {
+                name: folder
+                for name, file in new
+                if file and folder in Path(file).parents and "site-packages" not in file
+            }
+        )
 
 
 def give(thing: Any, taken: Sequence[str] = ()) -> str:
@@ -99,7 +109,9 @@ def given(word: str, what: str) -> Any:
     """The object that was given under this word."""
     if word not in _given:
         fix = "Continue the run with preftune.train in that program, or put it into a file: file.py:name."
-        raise UserError(t("this {what} was given by a Python program, and only that program has it", t(what)), where=word, fix=fix)
+        raise UserError(
+            t("this {what} was given by a Python program, and only that program has it", t(what)), where=word, fix=fix
+        )
     return _given[word]
 
 
@@ -149,7 +161,11 @@ def _made_of(thing: Any) -> list[Any]:
         return [thing.args, thing.keywords, *_made_of(thing.func)]
     if inspect.isclass(thing):
         members = [(name, _function_in(member)) for kind in thing.__mro__[:-1] for name, member in vars(kind).items()]
-        return [(name, _made_of(member)) for name, member in members if inspect.isfunction(member) or not name.startswith("__")]
+        return [
+            (name, _made_of(member))
+            for name, member in members
+            if inspect.isfunction(member) or not name.startswith("__")
+        ]
     if inspect.isfunction(thing):
         values = [inspect.getclosurevars(thing).nonlocals, thing.__defaults__, thing.__kwdefaults__]
         try:

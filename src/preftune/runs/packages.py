@@ -16,7 +16,9 @@ def import_package(name: str, where: str = "", extra: str = "memory") -> Any:
 
     Raises UserError if it is not installed; `where` is the setting that needs it, `extra` the one of Preftune's that has it.
     """
-    if sys.modules.get(name) is not None:  # to switch logging off and on takes a millisecond, and this is asked for each image
+    if (
+        sys.modules.get(name) is not None
+    ):  # to switch logging off and on takes a millisecond, and this is asked for each image
         return importlib.import_module(name)
     logging.disable(logging.WARNING)
     try:

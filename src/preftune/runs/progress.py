@@ -17,7 +17,15 @@ from typing import Annotated, Any
 
 from pydantic import PlainSerializer, PlainValidator
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn, TimeRemainingColumn
+from rich.progress import (
+    BarColumn,
+    MofNCompleteColumn,
+    Progress,
+    TaskProgressColumn,
+    TextColumn,
+    TimeElapsedColumn,
+    TimeRemainingColumn,
+)
 
 from preftune.language import from_json, listed, spoken, t, to_json
 from preftune.runs.console import in_notebook, notebook_line
@@ -50,8 +58,12 @@ class Meter:
             rate = (now - self._start) / max(1, done - self.before)
             seconds = rate * (self._total - done)
             tell(what=self._title, done=done, total=self._total, left=int(seconds) if done < self._total else None)
-            left = t("{time} left", clock(seconds)) if done < self._total else t("took {time}", clock(now - self._start))
-            text = t("{title}: {done}/{all}, {figures}", self._title, done, self._total, listed(filter(None, (left, note))))
+            left = (
+                t("{time} left", clock(seconds)) if done < self._total else t("took {time}", clock(now - self._start))
+            )
+            text = t(
+                "{title}: {done}/{all}, {figures}", self._title, done, self._total, listed(filter(None, (left, note)))
+            )
             self._line(spoken(text)) if self._line else self._console.print(text, soft_wrap=True, markup=False)
 
 

@@ -23,7 +23,9 @@ Like = Callable[[str, str], Tensor | None]
 
 def write_shards(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]]) -> None:
     """Write every group's tensors into `directory`; all processes must call it. A tensor that all have is written once."""
-    named = {f"{group}/{name}": tensor.detach() for group, members in tensors.items() for name, tensor in members.items()}
+    named = {
+        f"{group}/{name}": tensor.detach() for group, members in tensors.items() for name, tensor in members.items()
+    }
     try:
         dcp.save(named, storage_writer=HuggingFaceStorageWriter(str(directory), save_distributed=True))
     except CheckpointException as error:
@@ -42,7 +44,9 @@ def read_shards(directory: Path, like: Like) -> dict[str, dict[str, Tensor]]:
         if isinstance(wanted, DTensor) and wanted.shape == facts.size:
             state[key] = torch.empty_like(wanted.detach(), dtype=dtype)
     with warnings.catch_warnings(action="ignore"):  # that it takes this for a single process
-        dcp.load(state, storage_reader=reader, no_dist=True)  # each process reads what it needs, and need not ask the others
+        dcp.load(
+            state, storage_reader=reader, no_dist=True
+        )  # each process reads what it needs, and need not ask the others
     found: dict[str, dict[str, Tensor]] = {}
     for key, tensor in state.items():
         group, _, name = key.partition("/")

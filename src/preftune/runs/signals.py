@@ -13,7 +13,9 @@ from typing import Any, Self
 from preftune.language import t
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
-NOTICE = "\nStopping after this step, then saving. Send the signal (Ctrl-C) once more to quit at once, without saving.\n"
+NOTICE = (
+    "\nStopping after this step, then saving. Send the signal (Ctrl-C) once more to quit at once, without saving.\n"
+)
 NOTHING = t("Stopped before anything was done")
 
 
@@ -86,7 +88,9 @@ class GracefulStop:
         self._outer, _open = _open, self
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         if not self._previous:
             return
         self._restore()

@@ -134,12 +134,16 @@ def line_chart(
     return _svg(draw, title, " ".join(about), width=350, height=205 + 15 * more)
 
 
-def choices_chart(series: Sequence[Series], choices: Sequence[str], *, title: str, x_label: str, y_label: str = "") -> str:
+def choices_chart(
+    series: Sequence[Series], choices: Sequence[str], *, title: str, x_label: str, y_label: str = ""
+) -> str:
     """Lines over the values of a setting, evenly spaced, with a whisker where a point has an interval. x is a place in `choices`."""
 
     def draw(axes: Axes) -> None:
         for place, (color, line) in enumerate(zip(_colors(len(series)), series)):
-            x = np.asarray(line.x, dtype=float) + 0.06 * (place - (len(series) - 1) / 2)  # else whiskers would hide each other
+            x = np.asarray(line.x, dtype=float) + 0.06 * (
+                place - (len(series) - 1) / 2
+            )  # else whiskers would hide each other
             axes.plot(x, _finite(line.y), color=color, label=_plain(line.name), marker="o", markersize=5)
             if line.low is not None and line.high is not None:
                 axes.vlines(x, _finite(line.low), _finite(line.high), color=color, alpha=0.32, linewidth=5)
@@ -172,21 +176,38 @@ def interval_chart(rows: Sequence[Interval], *, title: str, chance: float | None
             axes.plot([low, high], [y, y], color=SERIES[0], linewidth=6, alpha=0.32, solid_capstyle="round")
             axes.plot([row.value], [y], "o", color=SERIES[0], markersize=8)
             axes.text(0, y + 0.4, _plain(row.label), transform=across, color=INK, size=10.5, va="center")
-            axes.text(1, y + 0.4, f"{row.value:.1%}", transform=across, color=INK, size=10.5, va="center", ha="right", weight="bold")
+            axes.text(
+                1,
+                y + 0.4,
+                f"{row.value:.1%}",
+                transform=across,
+                color=INK,
+                size=10.5,
+                va="center",
+                ha="right",
+                weight="bold",
+            )
         axes.set_xlim(left, right)
         axes.set_ylim(-len(rows) + 0.6, 0.6)
         axes.set_yticks([])
         axes.spines["bottom"].set_visible(False)
         axes.xaxis.set_major_locator(MaxNLocator(6, steps=[1, 2, 5, 10]))
         axes.xaxis.set_major_formatter(
-            FuncFormatter(lambda x, _: f"{x:.0%}" + (t(" (chance)") if chance is not None and math.isclose(x, chance) else ""))
+            FuncFormatter(
+                lambda x, _: f"{x:.0%}" + (t(" (chance)") if chance is not None and math.isclose(x, chance) else "")
+            )
         )
 
     text = "{name}: {value} (interval {low} to {high})."
     ends = [tuple(f"{end:.1%}" for end in _whiskers(row)) for row in rows]
-    about = [t(text, name=row.label, value=f"{row.value:.1%}", low=low, high=high) for row, (low, high) in zip(rows, ends, strict=True)]
+    about = [
+        t(text, name=row.label, value=f"{row.value:.1%}", low=low, high=high)
+        for row, (low, high) in zip(rows, ends, strict=True)
+    ]
     guess = [] if chance is None else [t("Chance is {share}.", share=f"{chance:.0%}")]
-    return _svg(draw, title, " ".join([t("Estimates with intervals."), *about, *guess]), width=360, height=34 + 48 * len(rows))
+    return _svg(
+        draw, title, " ".join([t("Estimates with intervals."), *about, *guess]), width=360, height=34 + 48 * len(rows)
+    )
 
 
 class _Distinct(Formatter):
@@ -198,7 +219,9 @@ class _Distinct(Formatter):
     def format_ticks(self, values: Sequence[float]) -> list[str]:
         """The labels of all ticks."""
         written = ([number(value, digits) for value in values] for digits in range(4, 11))
-        return next((labels for labels in written if len(set(labels)) == len(labels)), [number(value) for value in values])
+        return next(
+            (labels for labels in written if len(set(labels)) == len(labels)), [number(value) for value in values]
+        )
 
 
 def _line(axes: Axes, line: Series, color: str, log_y: bool) -> None:
@@ -218,7 +241,9 @@ def _line(axes: Axes, line: Series, color: str, log_y: bool) -> None:
     if line.low is not None and line.high is not None:
         low, high = _finite(line.low), _finite(line.high)
         axes.fill_between(x, low, high, color=color, alpha=0.16, linewidth=0)
-        axes.vlines(x[alone], low[alone], high[alone], color=color, alpha=0.32, linewidth=5)  # a band has no width there
+        axes.vlines(
+            x[alone], low[alone], high[alone], color=color, alpha=0.32, linewidth=5
+        )  # a band has no width there
 
 
 def _smooth(y: np.ndarray) -> np.ndarray:
@@ -235,7 +260,15 @@ def _mark(axes: Axes, x: float, name: str) -> None:
     axes.axvline(x, color=MUTED, linewidth=1, linestyle=(0, (4, 3)))
     right = axes.transData.transform((x, 0))[0] < axes.transAxes.transform((0.6, 0))[0]
     side, shift = ("left", 4) if right else ("right", -4)
-    axes.annotate(_plain(name), (x, 0), (shift, 5), xycoords=axes.get_xaxis_transform(), textcoords="offset points", color=INK, ha=side)
+    axes.annotate(
+        _plain(name),
+        (x, 0),
+        (shift, 5),
+        xycoords=axes.get_xaxis_transform(),
+        textcoords="offset points",
+        color=INK,
+        ha=side,
+    )
 
 
 def _nothing(axes: Axes) -> None:
@@ -289,9 +322,15 @@ def _colors(count: int) -> list[str]:
 
 def _legend(axes: Axes, columns: int) -> None:
     axes.legend(
-        loc="lower left", bbox_to_anchor=(-0.012, 0.99), ncols=columns, handlelength=1.2, handletextpad=0.5, columnspacing=3,
-        borderaxespad=0, labelcolor=MUTED,
-    )  # fmt: skip
+        loc="lower left",
+        bbox_to_anchor=(-0.012, 0.99),
+        ncols=columns,
+        handlelength=1.2,
+        handletextpad=0.5,
+        columnspacing=3,
+        borderaxespad=0,
+        labelcolor=MUTED,
+    )
 
 
 def _svg(draw: Callable[[Axes], None], title: str, about: str, *, width: float, height: float) -> str:

@@ -51,7 +51,9 @@ class Compared:
     def loss_shares(self) -> dict[str, float]:
         """What each held-out prompt adds to the loss of the newest evaluation; empty if that is not known."""
         file = self.folder / HELD_OUT_FILE
-        newest = max((row["step"] for row in self.manifest.until_final(self.rows) if row["kind"] == "eval"), default=None)
+        newest = max(
+            (row["step"] for row in self.manifest.until_final(self.rows) if row["kind"] == "eval"), default=None
+        )
         found: dict[str, Any] = json.loads(file.read_text()) if file.is_file() else {}
         return dict(found["loss_shares"]) if found and found["step"] == newest else {}
 
@@ -59,7 +61,11 @@ class Compared:
     def settings(self) -> dict[str, str]:
         """Method, config and hashes of the data, each as text."""
         config = {key: shown(value) for key, value in flat(self.manifest.config).items() if key not in _ALWAYS_DIFFER}
-        return {"method": self.manifest.method, **config, **{_HASH + name: digest for name, digest in self.manifest.data.items()}}
+        return {
+            "method": self.manifest.method,
+            **config,
+            **{_HASH + name: digest for name, digest in self.manifest.data.items()},
+        }
 
 
 def write_comparison(folders: Sequence[Path], output: Path | None = None) -> Path:
@@ -78,21 +84,27 @@ def render_comparison(folders: Sequence[Path], start: Path | None = None, home: 
     table = _settings(runs)
     differing = {key: values for key, values in table.items() if len(set(values)) > 1}
     changed = (
-        t("They differ in {n} of {all} settings.", n=len(differing), all=len(table)) if differing else t("All their settings are the same.")
+        t("They differ in {n} of {all} settings.", n=len(differing), all=len(table))
+        if differing
+        else t("All their settings are the same.")
     )
     ranked, _ = rank_settings(runs)
-    return environment().get_template("compare.html").render(
-        title=t("{n} runs compared", n=len(runs)),
-        sentence=f"{ranked.sentence() if ranked else ''} {changed}".strip(),
-        runs=[{**_facts(run), "report": _link(run.folder / REPORT_FILE, start) if start else ""} for run in runs],
-        names=[run.name for run in runs],
-        home=home,
-        differing=differing,
-        results=chart_of(runs),
-        table=table,
-        figures=list(_figures(runs)),
-        smoothed=any(smoothed(run.rows) for run in runs),
-    )  # fmt: skip
+    return (
+        environment()
+        .get_template("compare.html")
+        .render(
+            title=t("{n} runs compared", n=len(runs)),
+            sentence=f"{ranked.sentence() if ranked else ''} {changed}".strip(),
+            runs=[{**_facts(run), "report": _link(run.folder / REPORT_FILE, start) if start else ""} for run in runs],
+            names=[run.name for run in runs],
+            home=home,
+            differing=differing,
+            results=chart_of(runs),
+            table=table,
+            figures=list(_figures(runs)),
+            smoothed=any(smoothed(run.rows) for run in runs),
+        )
+    )
 
 
 def chart_of(runs: Sequence[Compared]) -> str:
@@ -106,7 +118,9 @@ def chart_of(runs: Sequence[Compared]) -> str:
 def _settings(runs: Sequence[Compared]) -> dict[str, list[str]]:
     """Every setting, with the value of each run."""
     each = [run.settings for run in runs]
-    return {key: [one.get(key, words.DASH) for one in each] for key in dict.fromkeys(key for one in each for key in one)}
+    return {
+        key: [one.get(key, words.DASH) for one in each] for key in dict.fromkeys(key for one in each for key in one)
+    }
 
 
 def read_runs(folders: Sequence[Path]) -> list[Compared]:
@@ -124,7 +138,9 @@ def rank_settings(runs: Sequence[Compared]) -> tuple[RunRanking | None, dict[str
     """The runs by their held-out results, with the run of each name. Runs that differ in their seeds alone are one result, their mean."""
     ranked, by_name = rank(runs), {run.name: run for run in runs}
     varying = {key for key in runs[0].settings if len({run.settings.get(key) for run in runs}) > 1} - {SEED}
-    settings = lambda run: ", ".join(f"{key}={run.settings.get(key, words.DASH)}" for key in sorted(varying)) or t("all runs")
+    settings = lambda run: (
+        ", ".join(f"{key}={run.settings.get(key, words.DASH)}" for key in sorted(varying)) or t("all runs")
+    )
     called = {run.name: (settings(run), run.settings.get(SEED, "")) for run in runs}
     names = {name for name, _ in called.values()}
     only_seeds = len(names) < len(runs) == len({*called.values()}) and not any(key.startswith(_HASH) for key in varying)
@@ -133,18 +149,25 @@ def rank_settings(runs: Sequence[Compared]) -> tuple[RunRanking | None, dict[str
     return over_seeds(ranked, called), {called[name][0]: run for name, run in by_name.items()}
 
 
-def ranking(runs: Mapping[str, tuple[RunManifest, Sequence[Row]]], loss_shares: Mapping[str, Shares] | None = None) -> RunRanking | None:
+def ranking(
+    runs: Mapping[str, tuple[RunManifest, Sequence[Row]]], loss_shares: Mapping[str, Shares] | None = None
+) -> RunRanking | None:
     """The runs by the held-out results of their final models; None if they have no common kind of result on the same held-out records.
 
     Runs without any result, such as one that failed, are left out. `loss_shares` are those of the runs whose newest evaluation has them.
     """
-    evaluated = {name: (run, [row for row in run.until_final(rows) if row["kind"] == "eval"]) for name, (run, rows) in runs.items()}
+    evaluated = {
+        name: (run, [row for row in run.until_final(rows) if row["kind"] == "eval"])
+        for name, (run, rows) in runs.items()
+    }
     evaluated = {name: (run, rows) for name, (run, rows) in evaluated.items() if rows}
     manifests = [run for run, _ in evaluated.values()]
     if not evaluated or len(set(map(divided_by, manifests))) > 1:
         return None
     for metric, title, unit, sign in _metrics(manifests):
-        newest = {name: [row for row in rows if _known(row, metric) is not None][-1:] for name, (_, rows) in evaluated.items()}
+        newest = {
+            name: [row for row in rows if _known(row, metric) is not None][-1:] for name, (_, rows) in evaluated.items()
+        }
         if not all(newest.values()) or len({_meaning(run, metric) for run in manifests}) > 1:
             continue
         shares = (loss_shares or {}) if metric == "loss" else {}
@@ -176,7 +199,9 @@ def _known(row: Row, metric: str) -> float | None:
 def _meaning(run: RunManifest, metric: str) -> str:
     """What decides what a result means, with the content of the files and models that the settings name."""
     settings = {key: run.config.get(key) for key in _MEANING.get(metric, _OTHERS_MEANING)}
-    files = [sha for name, sha in sorted(run.data.items()) if name.partition(".")[0] in settings or name in settings.values()]
+    files = [
+        sha for name, sha in sorted(run.data.items()) if name.partition(".")[0] in settings or name in settings.values()
+    ]
     return repr((run.method if metric == "loss" else "", _plain(settings), files))
 
 
@@ -190,7 +215,9 @@ def _over_settings(ranked: RunRanking | None, differing: Mapping[str, Sequence[s
     The setting with the most values is on the x axis, the others make the lines. `places` has the column of each result in `differing`.
     """
     joined = {SEED} if ranked and ranked.seeds else set()
-    differing = {key: values for key, values in differing.items() if not key.startswith(_HASH) and key not in joined}  # files have names
+    differing = {
+        key: values for key, values in differing.items() if not key.startswith(_HASH) and key not in joined
+    }  # files have names
     if ranked is None or not 1 <= len(differing) <= MOST_SETTINGS or len(ranked.results) < 2:
         return ""
     key = max(differing, key=lambda key: len(set(differing[key])))
@@ -208,7 +235,13 @@ def _over_settings(ranked: RunRanking | None, differing: Mapping[str, Sequence[s
     for name, points in sorted(lines.items()):
         at = sorted(points)
         low, high = zip(*(ranked.ends(points[x]) for x in at), strict=True)
-        series.append(Series(name, at, *([scaled(value) for value in values] for values in ([points[x].value for x in at], low, high))))
+        series.append(
+            Series(
+                name,
+                at,
+                *([scaled(value) for value in values] for values in ([points[x].value for x in at], low, high)),
+            )
+        )
     title = words.title_of(ranked.metric)
     return choices_chart(series, choices, title=title, x_label=key, y_label=f"{title}, %" if scale == 100 else title)
 
@@ -244,7 +277,10 @@ def _facts(run: Compared) -> dict[str, str]:
         "status": run.manifest.status,
         "steps": words.number(max((row["step"] for row in run.rows), default=None)),
         "time": words.duration(sum(seconds) if seconds else None),
-        "result": " ".join(f"{name} {value}" for name, value in held_out_result(run.manifest.until_final(run.rows)).items()) or words.DASH,
+        "result": " ".join(
+            f"{name} {value}" for name, value in held_out_result(run.manifest.until_final(run.rows)).items()
+        )
+        or words.DASH,
     }
 
 
@@ -263,7 +299,9 @@ def _figures(runs: Sequence[Compared]) -> Iterator[CurveFigure]:
                 lines = [_line(run, metric, kind, curve) for run in runs]
                 if any(line.x for line in lines):
                     title = t(words_for, what=t(curve.title) if len(curve.metrics) == 1 else words.title_of(metric))
-                    svg = line_chart(lines, title=t("{what} of {n} runs", what=title, n=len(runs)), y_label=t(curve.unit))
+                    svg = line_chart(
+                        lines, title=t("{what} of {n} runs", what=title, n=len(runs)), y_label=t(curve.unit)
+                    )
                     evaluated = any(numeric(run.rows, metric, "eval") for run in runs)
                     yield CurveFigure(title, "", svg, curve.main and (kind == "eval" or not evaluated))
 
@@ -271,4 +309,6 @@ def _figures(runs: Sequence[Compared]) -> Iterator[CurveFigure]:
 def _line(run: Compared, metric: str, kind: str, curve: Curve) -> Series:
     """A run's line; one without values keeps its place, so that a run has the same colour in all charts."""
     points = sorted(numeric(run.rows, metric, kind), key=lambda point: point[0])
-    return Series(run.name, [step for step, _ in points], [None if value is None else value / curve.scale for _, value in points])
+    return Series(
+        run.name, [step for step, _ in points], [None if value is None else value / curve.scale for _, value in points]
+    )

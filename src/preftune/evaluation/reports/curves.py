@@ -15,10 +15,28 @@ from preftune.language import t
 Row = Mapping[str, Any]
 
 NOT_METRICS = {
-    "step", "kind", "nonfinite", "alarm", "records", "compared", "half_accuracy", "whole_accuracy",
-    "score", "score_low", "score_high", "score_sampled", "score_selected",
-    "hint_gain", "hint_gain_low", "hint_gain_high", "hint_gain_pairs", "data_gain", "data_gain_low", "data_gain_high", "data_gain_prompts",
-}  # fmt: skip
+    "step",
+    "kind",
+    "nonfinite",
+    "alarm",
+    "records",
+    "compared",
+    "half_accuracy",
+    "whole_accuracy",
+    "score",
+    "score_low",
+    "score_high",
+    "score_sampled",
+    "score_selected",
+    "hint_gain",
+    "hint_gain_low",
+    "hint_gain_high",
+    "hint_gain_pairs",
+    "data_gain",
+    "data_gain_low",
+    "data_gain_high",
+    "data_gain_prompts",
+}
 """Keys that get no chart of their own."""
 
 
@@ -53,8 +71,20 @@ class CurveFigure:
 
 KNOWN = (
     Curve(("loss",), "Loss", "Training lowers it. If the held-out loss rises, the model is overfitting.", main=True),
-    Curve(("perplexity",), "Perplexity", "How unlikely the model finds the responses in the data. Lower is better.", main=True),
-    Curve(("accuracy",), "Accuracy", "Share of pairs that the model orders as people did. Guessing gives 50%.", "%", 0.01, main=True),
+    Curve(
+        ("perplexity",),
+        "Perplexity",
+        "How unlikely the model finds the responses in the data. Lower is better.",
+        main=True,
+    ),
+    Curve(
+        ("accuracy",),
+        "Accuracy",
+        "Share of pairs that the model orders as people did. Guessing gives 50%.",
+        "%",
+        0.01,
+        main=True,
+    ),
     Curve(("margin",), "Margin", "Reward of the chosen response minus reward of the rejected one.", main=True),
     Curve(
         ("chosen_reward", "rejected_reward"),
@@ -72,7 +102,12 @@ KNOWN = (
 
 _sampled = partial(Curve, train="sampled")
 ONLINE = (
-    _sampled(("score",), "Score", "The judge's score of the sampled responses, and of held-out prompts with a 95% interval.", main=True),
+    _sampled(
+        ("score",),
+        "Score",
+        "The judge's score of the sampled responses, and of held-out prompts with a 95% interval.",
+        main=True,
+    ),
     _sampled(
         ("gold",),
         "Score of the second judge",
@@ -87,7 +122,11 @@ ONLINE = (
         main=True,
     ),
     _sampled(
-        ("kl_response",), "KL to the reference, per response", "How far the model has moved from the reference model.", "nats", main=True
+        ("kl_response",),
+        "KL to the reference, per response",
+        "How far the model has moved from the reference model.",
+        "nats",
+        main=True,
     ),
     _sampled(
         ("reference_perplexity",),
@@ -110,19 +149,38 @@ ONLINE = (
         "nats",
         main=True,
     ),
-    _sampled(("clip_fraction",), "Clip fraction", "Share of tokens at the clip range. Above 0.3 the learning rate is too high.", main=True),
     _sampled(
-        ("explained_variance",), "Explained variance", "How well the critic predicts the returns: 1 is perfect, 0 is useless.", main=True
+        ("clip_fraction",),
+        "Clip fraction",
+        "Share of tokens at the clip range. Above 0.3 the learning rate is too high.",
+        main=True,
     ),
-    _sampled(("finished",), "Finished responses", "Share of responses that ended by themselves. The others were cut off.", main=True),
-    _sampled(("repetition",), "Repetition", "Share of four-token phrases that occur earlier in the same response.", main=True),
+    _sampled(
+        ("explained_variance",),
+        "Explained variance",
+        "How well the critic predicts the returns: 1 is perfect, 0 is useless.",
+        main=True,
+    ),
+    _sampled(
+        ("finished",),
+        "Finished responses",
+        "Share of responses that ended by themselves. The others were cut off.",
+        main=True,
+    ),
+    _sampled(
+        ("repetition",), "Repetition", "Share of four-token phrases that occur earlier in the same response.", main=True
+    ),
     Curve(("loss",), "Loss", "In reinforcement learning its value does not show progress."),
     Curve(("kl",), "KL to the reference, per token", "", "nats"),
     _sampled(("kl_response_k3",), "KL per response, k3 estimate", "", "nats"),
     _sampled(("policy_perplexity",), "Perplexity under the policy"),
     _sampled(("response_tokens_p50",), "Median length", "", "tokens"),
     Curve(("score_min", "score_max"), "Lowest and highest score", names=("lowest", "highest")),
-    _sampled(("unscorable",), "Responses without a score", "The judge could not score them; the model does not learn from them."),
+    _sampled(
+        ("unscorable",),
+        "Responses without a score",
+        "The judge could not score them; the model does not learn from them.",
+    ),
     Curve(
         ("seconds_sampling", "seconds_judging", "seconds_looking"),
         "Time per rollout",
@@ -160,7 +218,9 @@ def is_online(rows: Sequence[Row]) -> bool:
 
 def numeric(rows: Sequence[Row], metric: str, kind: str = "train") -> list[tuple[int, float | None]]:
     """(step, value) of every row of `kind` with this metric; None where it was not finite. Empty if it never was finite."""
-    points = [(row["step"], row[metric]) for row in rows if row["kind"] == kind and metric in row and _is_number(row[metric])]
+    points = [
+        (row["step"], row[metric]) for row in rows if row["kind"] == kind and metric in row and _is_number(row[metric])
+    ]
     return points if any(value is not None for _, value in points) else []
 
 

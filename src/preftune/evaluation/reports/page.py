@@ -23,7 +23,15 @@ from preftune.errors import UserError
 from preftune.evaluation.ability import ABILITY_FILE, ability, cost, hollow, remedy
 from preftune.evaluation.reports import words
 from preftune.evaluation.reports.charts import Interval, interval_chart
-from preftune.evaluation.reports.contents import EVALUATION_FILE, Quickstart, ReportAnswers, ReportSection, Shown, read_json, turns
+from preftune.evaluation.reports.contents import (
+    EVALUATION_FILE,
+    Quickstart,
+    ReportAnswers,
+    ReportSection,
+    Shown,
+    read_json,
+    turns,
+)
 from preftune.evaluation.reports.curves import Row, figures, is_online, numeric, smoothed
 from preftune.evaluation.reports.drawings import images, inline, verdicts
 from preftune.evaluation.reports.weak import RESULT_FILE, gap
@@ -75,42 +83,59 @@ def render(run_dir: Path, *, home: str = "") -> str:
     manifest = read_manifest(run_dir)
     if manifest is None:
         raise UserError(
-            "there is no run here", where=str(run_dir), fix=t("Give the output folder of a training run, with its {file}.", RUN_FILE)
+            "there is no run here",
+            where=str(run_dir),
+            fix=t("Give the output folder of a training run, with its {file}.", RUN_FILE),
         )
     rows, pictures = read_rows(run_dir), images(run_dir)
     seconds, tokens, memory = (
-        [value for _, value in numeric(rows, name) if value is not None] for name in ("seconds", "tokens", "peak_memory")
+        [value for _, value in numeric(rows, name) if value is not None]
+        for name in ("seconds", "tokens", "peak_memory")
     )
     models = gap(run_dir)
-    facts = models.facts if models else held_out_result(manifest.until_final(rows)) | _facts(rows, seconds, tokens, memory, bool(pictures))
-    return environment().get_template("run.html").render(
-        title=run_dir.resolve().name,
-        run=manifest,
-        sentence=f"{run_sentence(manifest, rows)} {_change(run_dir)}".strip(),
-        second_half=describe_second_half_with_advice(next((row for row in reversed(rows) if row["kind"] == "eval"), {})),
-        facts=facts,
-        bad_rows=sum("nonfinite" in row for row in rows),
-        warnings=[line for line in (_alarm(run_dir, rows), hint_warning(rows), hollow(run_dir)) if line],
-        ability=(tested := ability(run_dir)),
-        cost=tested and cost(tested),
-        remedy=tested and remedy(tested),
-        models=models,
-        answers=_answers(run_dir),
-        responses=(shown := _responses(run_dir)),
-        images=pictures,
-        verdicts=verdicts(pictures),
-        inline=partial(inline, run_dir),
-        figures=figures(rows, run_dir.resolve().name),
-        smoothed=smoothed(rows),
-        details=_details(manifest),
-        files=_present(run_dir, [*FILES, *(rollout.file for rollout in shown)]),
-        root=run_dir,
-        home=home,
-        ways=ways_of(final, str(final), name_of(run_dir)) if (final := run_dir / FINAL).is_dir() and not home else (),
-    )  # fmt: skip
+    facts = (
+        models.facts
+        if models
+        else held_out_result(manifest.until_final(rows)) | _facts(rows, seconds, tokens, memory, bool(pictures))
+    )
+    return (
+        environment()
+        .get_template("run.html")
+        .render(
+            title=run_dir.resolve().name,
+            run=manifest,
+            sentence=f"{run_sentence(manifest, rows)} {_change(run_dir)}".strip(),
+            second_half=describe_second_half_with_advice(
+                next((row for row in reversed(rows) if row["kind"] == "eval"), {})
+            ),
+            facts=facts,
+            bad_rows=sum("nonfinite" in row for row in rows),
+            warnings=[line for line in (_alarm(run_dir, rows), hint_warning(rows), hollow(run_dir)) if line],
+            ability=(tested := ability(run_dir)),
+            cost=tested and cost(tested),
+            remedy=tested and remedy(tested),
+            models=models,
+            answers=_answers(run_dir),
+            responses=(shown := _responses(run_dir)),
+            images=pictures,
+            verdicts=verdicts(pictures),
+            inline=partial(inline, run_dir),
+            figures=figures(rows, run_dir.resolve().name),
+            smoothed=smoothed(rows),
+            details=_details(manifest),
+            files=_present(run_dir, [*FILES, *(rollout.file for rollout in shown)]),
+            root=run_dir,
+            home=home,
+            ways=ways_of(final, str(final), name_of(run_dir))
+            if (final := run_dir / FINAL).is_dir() and not home
+            else (),
+        )
+    )
 
 
-def _facts(rows: Sequence[Row], seconds: list[float], tokens: list[float], memory: list[float], pictures: bool) -> dict[str, str]:
+def _facts(
+    rows: Sequence[Row], seconds: list[float], tokens: list[float], memory: list[float], pictures: bool
+) -> dict[str, str]:
     """What a run took."""
     steps = words.number(max((row["step"] for row in rows), default=None))
     return {
@@ -131,33 +156,54 @@ def write_quickstart(root: Path) -> Path:
 
 
 def _quickstart(root: Path) -> str:
-    results = read_json(root / EVALUATION_FILE, Quickstart, "the results of a quickstart", "Run `preftune quickstart` again.")
-    files = [EVALUATION_FILE, *(f"{stage.run}/{name}" for stage in results.stages for name in (RUN_FILE, METRICS_FILE, REPORT_FILE))]
+    results = read_json(
+        root / EVALUATION_FILE, Quickstart, "the results of a quickstart", "Run `preftune quickstart` again."
+    )
+    files = [
+        EVALUATION_FILE,
+        *(f"{stage.run}/{name}" for stage in results.stages for name in (RUN_FILE, METRICS_FILE, REPORT_FILE)),
+    ]
     scores = [(one.scores.before, one.scores.after) for one in results.generations]
     changes = [after - before for before, after in scores if before is not None and after is not None]
-    return environment().get_template("quickstart.html").render(
-        title=t(results.headline),
-        sentence=t(results.detail),
-        results=results,
-        shares=[share for share in results.sections[0].metrics if share.unit == "accuracy" and share.n] if results.checked else [],
-        section_charts=[None if results.checked and not n else _accuracy_chart(section) for n, section in enumerate(results.sections)],
-        curves=[(stage, drawn) for stage in results.stages if (drawn := figures(read_rows(root / stage.run), t(stage.name)))],
-        better=sum(change > 0 for change in changes),
-        worse=sum(change < 0 for change in changes),
-        compared=len(changes),
-        more=results.generations[1:],
-        shown=SHOWN_GENERATIONS,
-        files=_present(root, files),
-        root=root,
-    )  # fmt: skip
+    return (
+        environment()
+        .get_template("quickstart.html")
+        .render(
+            title=t(results.headline),
+            sentence=t(results.detail),
+            results=results,
+            shares=[share for share in results.sections[0].metrics if share.unit == "accuracy" and share.n]
+            if results.checked
+            else [],
+            section_charts=[
+                None if results.checked and not n else _accuracy_chart(section)
+                for n, section in enumerate(results.sections)
+            ],
+            curves=[
+                (stage, drawn)
+                for stage in results.stages
+                if (drawn := figures(read_rows(root / stage.run), t(stage.name)))
+            ],
+            better=sum(change > 0 for change in changes),
+            worse=sum(change < 0 for change in changes),
+            compared=len(changes),
+            more=results.generations[1:],
+            shown=SHOWN_GENERATIONS,
+            files=_present(root, files),
+            root=root,
+        )
+    )
 
 
 def run_sentence(manifest: RunManifest, rows: list[Row]) -> str:
     """How a run ended and what changed from its first to its last measurement."""
     ends = {
-        "running": "This {method} run is still running.", "interrupted": "This {method} run was interrupted.",
-        "stopped": "This {method} run was stopped.", "finished": "This {method} run finished.", "failed": "This {method} run failed.",
-    }  # fmt: skip
+        "running": "This {method} run is still running.",
+        "interrupted": "This {method} run was interrupted.",
+        "stopped": "This {method} run was stopped.",
+        "finished": "This {method} run finished.",
+        "failed": "This {method} run failed.",
+    }
     told = (
         ("score", "eval", "score on held-out prompts"),
         ("score", "train", "score on training prompts"),
@@ -170,17 +216,25 @@ def run_sentence(manifest: RunManifest, rows: list[Row]) -> str:
         ("accuracy", "eval", "held-out accuracy"),
     )
     judged = ("score", "gold", "teacher_gap")
-    held_out = {metric for metric in judged if numeric(rows, metric, "eval")}  # these say more than scores on training prompts
+    held_out = {
+        metric for metric in judged if numeric(rows, metric, "eval")
+    }  # these say more than scores on training prompts
     changes = []
     for metric, kind, name in told[: 2 * len(judged)] if is_online(rows) else told:
         values = [value for _, value in numeric(rows, metric, kind) if value is not None]
-        if len(values) < (1 if kind == "eval" and metric in held_out else 2) or (kind == "train" and metric in held_out):
+        if len(values) < (1 if kind == "eval" and metric in held_out else 2) or (
+            kind == "train" and metric in held_out
+        ):
             continue
         unit = "accuracy" if metric == "accuracy" else ""
         measured = [words.quantity(value, unit) for value in (values[:1] if len(values) > 1 else []) + values[-1:]]
         changes.append(f"{t(name)} {' → '.join(measured)}")
     change = t(" From the first to the last measurement: {changes}.", changes=t(", ").join(changes)) if changes else ""
-    final = "" if manifest.final_step is None else t(" The final model is that of step {step}.", step=words.number(manifest.final_step))
+    final = (
+        ""
+        if manifest.final_step is None
+        else t(" The final model is that of step {step}.", step=words.number(manifest.final_step))
+    )
     return t(ends[manifest.status], method=manifest.method) + change + final
 
 
@@ -196,7 +250,9 @@ def held_out_result(rows: Sequence[Row]) -> dict[str, str]:
 
 def _responses(run_dir: Path) -> list[ShownRollout]:
     """Responses of the newest and of the first rollout that saved some; empty for other runs. Raises UserError for a damaged file."""
-    numbers = sorted(int(file.parent.name) for file in run_dir.glob("rollouts/*/shown.json") if file.parent.name.isdigit())
+    numbers = sorted(
+        int(file.parent.name) for file in run_dir.glob("rollouts/*/shown.json") if file.parent.name.isdigit()
+    )
     files = {number: f"rollouts/{number}/shown.json" for number in [*numbers[-1:], *numbers[:1]]}
     read = lambda name: read_json(run_dir / name, tuple[Shown, ...], "the responses of a rollout", "Remove the file.")
     return [ShownRollout(number, name, read(name)) for number, name in files.items()]
@@ -249,11 +305,18 @@ def environment() -> Environment:
         lstrip_blocks=True,
     )
     environment.filters |= {
-        "number": words.number, "duration": words.duration, "size": words.size, "quantity": words.quantity, "fixed": words.fixed,
-        "interval": words.interval, "breakable": _breakable, "turns": turns,
-        "ticks": _ticks, "underlined": _underlined,
+        "number": words.number,
+        "duration": words.duration,
+        "size": words.size,
+        "quantity": words.quantity,
+        "fixed": words.fixed,
+        "interval": words.interval,
+        "breakable": _breakable,
+        "turns": turns,
+        "ticks": _ticks,
+        "underlined": _underlined,
         "svg": Markup,  # only for the output of charts.py, which escapes its text
-    }  # fmt: skip
+    }
     environment.globals |= {
         "link": link,
         "home": "",
@@ -288,7 +351,9 @@ def _breakable(place: str) -> Markup:
 
 def _ticks(text: str) -> Markup:
     """Text in which `names` between backticks are code."""
-    return Markup("").join(Markup("<code>{}</code>").format(part) if n % 2 else escape(part) for n, part in enumerate(text.split("`")))
+    return Markup("").join(
+        Markup("<code>{}</code>").format(part) if n % 2 else escape(part) for n, part in enumerate(text.split("`"))
+    )
 
 
 def _underlined(text: str, phrases: Sequence[str]) -> Markup:
@@ -312,7 +377,9 @@ def _details(manifest: RunManifest) -> dict[str, dict[str, str]]:
         "Config": flat(manifest.config),
         "Data (SHA-256)": manifest.data,
         "Versions": last.versions if last else {},
-        "Sessions": {one.started: t("{status}, {n} threads", status=t(one.status), n=one.threads) for one in manifest.sessions},
+        "Sessions": {
+            one.started: t("{status}, {n} threads", status=t(one.status), n=one.threads) for one in manifest.sessions
+        },
     }
     return {name: {key: shown(value) for key, value in table.items()} for name, table in tables.items() if table}
 
@@ -321,7 +388,9 @@ def flat(value: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """All settings under their dotted keys."""
     settings: dict[str, Any] = {}
     for key, inner in value.items():
-        settings |= flat(inner, f"{prefix}{key}.") if isinstance(inner, Mapping) and inner else {f"{prefix}{key}": inner}
+        settings |= (
+            flat(inner, f"{prefix}{key}.") if isinstance(inner, Mapping) and inner else {f"{prefix}{key}": inner}
+        )
     return settings
 
 

@@ -110,10 +110,15 @@ def read(folder: Path) -> SideBySide | None:
     content = json.loads(file.read_bytes())
     models = tuple(content["models"])
     if content["finished"]:
-        asked = tuple(Asked(row["id"], row["prompt"], tuple(Given(**one) for one in row["answers"])) for row in content["asked"])
+        asked = tuple(
+            Asked(row["id"], row["prompt"], tuple(Given(**one) for one in row["answers"])) for row in content["asked"]
+        )
         return SideBySide(models, asked, True, content["facts"])
     written = {name: dict(_so_far(folder / FOLDER, name)) for name in models}
-    asked = tuple(Asked(row["id"], row["prompt"], tuple(written[name].get(row["id"]) for name in models)) for row in content["asked"])
+    asked = tuple(
+        Asked(row["id"], row["prompt"], tuple(written[name].get(row["id"]) for name in models))
+        for row in content["asked"]
+    )
     return SideBySide(models, asked, False, content["facts"])
 
 
@@ -136,7 +141,12 @@ def marked(first: str, second: str) -> tuple[Markup, Markup]:
     """Both texts as HTML, with `<mark>` around what differs."""
     a, b = _WORD.findall(first), _WORD.findall(second)
     matcher = SequenceMatcher(None, [word.strip() for word in a], [word.strip() for word in b], autojunk=False)
-    if max(len(a), len(b)) > MOST_WORDS or first == second or matcher.quick_ratio() < LEAST_IN_COMMON or matcher.ratio() < LEAST_IN_COMMON:
+    if (
+        max(len(a), len(b)) > MOST_WORDS
+        or first == second
+        or matcher.quick_ratio() < LEAST_IN_COMMON
+        or matcher.ratio() < LEAST_IN_COMMON
+    ):
         return escape(first), escape(second)
     left, right = Markup(), Markup()
     for kind, i, i_end, j, j_end in matcher.get_opcodes():

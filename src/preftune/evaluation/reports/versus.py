@@ -55,7 +55,14 @@ class Side:
         return sum(one.result == result for one in self.answers)
 
 
-def write(folder: Path, records: Sequence[Example], results: Standings, verdicts: Verdicts, facts: Mapping[str, Any], missing: int) -> Path:
+def write(
+    folder: Path,
+    records: Sequence[Example],
+    results: Standings,
+    verdicts: Verdicts,
+    facts: Mapping[str, Any],
+    missing: int,
+) -> Path:
     """Write `comparison.json`, with null for NaN and infinity, and `comparison.html` into the folder and return the path of the page."""
     models = list(facts["models"])
     content = {
@@ -65,25 +72,33 @@ def write(folder: Path, records: Sequence[Example], results: Standings, verdicts
         "prompts_left_out": missing,
         "duels": [{**asdict(duel), "differ": duel.differ} for duel in results.duels],
         "ladder": [asdict(rating) for rating in results.ladder.ratings],
-        "about_judge": {"longer_wins": asdict(results.longer_wins), **{name: getattr(verdicts, name) for name in _OF_JUDGE}},
+        "about_judge": {
+            "longer_wins": asdict(results.longer_wins),
+            **{name: getattr(verdicts, name) for name in _OF_JUDGE},
+        },
         "records": [record.id for record in records],
         "outcomes": {f"{models[i]} against {models[j]}": each.tolist() for (i, j), each in verdicts.outcomes.items()},
         "versions": versions(),
     }
     with explained("writing the comparison", folder):
-        replace_file(folder / FIGURES, json.dumps(as_json(content), indent=1, ensure_ascii=False).encode("utf-8", "replace"))
+        replace_file(
+            folder / FIGURES, json.dumps(as_json(content), indent=1, ensure_ascii=False).encode("utf-8", "replace")
+        )
     with speaking():
         rates = [(_against(duel.first, duel.second), duel.win_rate) for duel in results.duels]
         rows = [Interval(name, rate.value, rate.low, rate.high) for name, rate in rates]
         page = _page(
-            records, facts, missing, verdicts.outcomes,
+            records,
+            facts,
+            missing,
+            verdicts.outcomes,
             sentence=results.duels[0].sentence if len(models) == 2 else best_model(results.ladder),
             files=[*facts["files"], FIGURES],
             duels=[(duel, figures(duel)) for duel in results.duels],
             chart=interval_chart(rows, title=t("Win rates, ties count half"), chance=0.5),
             ladder=results.ladder.ratings if len(models) > 2 else [],
             judge=about_judge(results, verdicts),
-        )  # fmt: skip
+        )
         return save(folder / PAGE, page)
 
 
@@ -92,16 +107,26 @@ def write_answers(folder: Path, records: Sequence[Example], facts: Mapping[str, 
     unknown = {(0, other): [math.nan] * len(records) for other in range(1, len(facts["models"]))}
     with speaking():
         sentence = t("Nobody has judged these answers yet.")
-        return save(folder / ANSWERS, _page(records, facts, missing, unknown, sentence=sentence, files=facts["files"], duels=()))
+        return save(
+            folder / ANSWERS, _page(records, facts, missing, unknown, sentence=sentence, files=facts["files"], duels=())
+        )
 
 
 def _page(
-    records: Sequence[Example], facts: Mapping[str, Any], missing: int, outcomes: Mapping[tuple[int, int], Any], **judged: Any
+    records: Sequence[Example],
+    facts: Mapping[str, Any],
+    missing: int,
+    outcomes: Mapping[tuple[int, int], Any],
+    **judged: Any,
 ) -> str:
     """The page as HTML. The first model stands beside each other one."""
     models = list(facts["models"])
     title = _against(*models) if len(models) == 2 else t("{n} models compared", n=len(models))
-    sides = [Side(models[0], models[pair[1]], list(_shown(records[:SHOWN], pair, each))) for pair, each in outcomes.items() if not pair[0]]
+    sides = [
+        Side(models[0], models[pair[1]], list(_shown(records[:SHOWN], pair, each)))
+        for pair, each in outcomes.items()
+        if not pair[0]
+    ]
     page = environment().get_template("versus.html")
     return page.render(title=title, facts=facts, prompts=len(records), missing=missing, sides=sides, **judged)
 
@@ -113,25 +138,53 @@ def _against(first: str, second: str) -> str:
 def figures(duel: Duel) -> list[tuple[str, str, str, str]]:
     """Name, explanation, value and interval of each figure of a duel."""
     share, between = words.share, lambda estimate: words.interval(estimate.low, estimate.high, "accuracy")
-    chance = "chance of such a difference between equal models, if the number of prompts was fixed before and you look once"
+    chance = (
+        "chance of such a difference between equal models, if the number of prompts was fixed before and you look once"
+    )
     seen = t("{n} prompts show it in four of five comparisons", n=duel.win_rate.clusters)
     return [
-        (t("Win rate of {name}", name=duel.first), t("a tie counts half"), share(duel.win_rate.value), between(duel.win_rate)),
-        (t("Win rate at equal length"), t("without the judge's taste for long or short answers"), share(duel.equal_length.value),
-         between(duel.equal_length)),
-        (t("Baseline: the longer answer always wins"), t("a judge that only likes length would give this"), share(duel.longer), ""),
+        (
+            t("Win rate of {name}", name=duel.first),
+            t("a tie counts half"),
+            share(duel.win_rate.value),
+            between(duel.win_rate),
+        ),
+        (
+            t("Win rate at equal length"),
+            t("without the judge's taste for long or short answers"),
+            share(duel.equal_length.value),
+            between(duel.equal_length),
+        ),
+        (
+            t("Baseline: the longer answer always wins"),
+            t("a judge that only likes length would give this"),
+            share(duel.longer),
+            "",
+        ),
         (t("p-value"), t(chance), words.number(duel.p_value, 2), ""),
         (t("Smallest win rate that would show"), seen, share(0.5 + duel.detectable), ""),
-    ]  # fmt: skip
+    ]
 
 
 def about_judge(results: Standings, verdicts: Verdicts) -> list[tuple[str, str, str]]:
     """Name, explanation and value of what is known about the judge."""
-    rows = [("Prefers the longer answer", "where one answer wins; 50%: it ignores length", words.share(results.longer_wins.value))]
+    rows = [
+        (
+            "Prefers the longer answer",
+            "where one answer wins; 50%: it ignores length",
+            words.share(results.longer_wins.value),
+        )
+    ]
     if verdicts.flips is not None:
         rows.append(("Changes its choice with the order", "these pairs are ties", words.share(verdicts.flips)))
     if verdicts.prefers_first is not None:
-        rows.append(("Prefers the answer shown first", "both orders are asked, so this cancels", words.share(verdicts.prefers_first)))
+        rows.append(
+            (
+                "Prefers the answer shown first",
+                "both orders are asked, so this cancels",
+                words.share(verdicts.prefers_first),
+            )
+        )
     if verdicts.unclear:
         rows.append(("Pairs without a verdict", "left out", words.number(verdicts.unclear)))
     return [(t(name), t(about), value) for name, about, value in rows]

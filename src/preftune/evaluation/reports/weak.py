@@ -32,7 +32,10 @@ def gap(run_dir: Path) -> Gap | None:
     if not file.exists():
         return None
     result = json.loads(file.read_text())
-    rows = [Interval(t(name), result[model]["value"], result[model]["low"], result[model]["high"]) for model, name in MODELS.items()]
+    rows = [
+        Interval(t(name), result[model]["value"], result[model]["low"], result[model]["high"])
+        for model, name in MODELS.items()
+    ]
     facts = {t(name): words.quantity(result[model]["value"], "accuracy") for model, name in MODELS.items()}
     chart = interval_chart(rows, title=t("Accuracy on held-out records"), chance=0.5)
     return Gap(sentence(result), chart, facts)
@@ -44,6 +47,14 @@ def sentence(result: Mapping[str, Any]) -> str:
     known = t("Held-out accuracy: weak model {weak}, student {student}, ceiling {ceiling}.", **rates)
     found = result["recovered"]
     if found["value"] is None:
-        return known + t(" The ceiling is less than 3 points above the weak model, so the recovered share says nothing.")
-    interval = "" if found["low"] is None else t(" (95% interval {low} to {high})", low=f"{found['low']:.0%}", high=f"{found['high']:.0%}")
-    return known + t(" The student recovers {share} of the gap{interval}.", share=f"{found['value']:.0%}", interval=interval)
+        return known + t(
+            " The ceiling is less than 3 points above the weak model, so the recovered share says nothing."
+        )
+    interval = (
+        ""
+        if found["low"] is None
+        else t(" (95% interval {low} to {high})", low=f"{found['low']:.0%}", high=f"{found['high']:.0%}")
+    )
+    return known + t(
+        " The student recovers {share} of the gap{interval}.", share=f"{found['value']:.0%}", interval=interval
+    )

@@ -54,7 +54,12 @@ def share(value: float | None) -> str:
     return DASH if value is None or not math.isfinite(value) else f"{100 * value:.1f}%"
 
 
-SCALED: dict[str, Callable[[float | None], str]] = {"accuracy": share, "proportion": share, "seconds": duration, "bytes": size}
+SCALED: dict[str, Callable[[float | None], str]] = {
+    "accuracy": share,
+    "proportion": share,
+    "seconds": duration,
+    "bytes": size,
+}
 
 
 def quantity(value: float | None, unit: str = "") -> str:
@@ -72,7 +77,9 @@ def interval(low: float | None, high: float | None, unit: str = "") -> str:
 
 def shortest(paths: Sequence[Sequence[str]]) -> list[str]:
     """The last parts of each path, as many as it takes to tell the paths apart. They must differ."""
-    count = next(n for n in range(1, max(map(len, paths)) + 1) if len({tuple(path[-n:]) for path in paths}) == len(paths))
+    count = next(
+        n for n in range(1, max(map(len, paths)) + 1) if len({tuple(path[-n:]) for path in paths}) == len(paths)
+    )
     return ["/".join(path[-count:]) for path in paths]
 
 

@@ -52,7 +52,9 @@ class TrackerTarget(Protocol):
 def as_text(answers: Answers) -> str:
     """Prompts and responses as Markdown, in which they stay text."""
     block = lambda text: "\n".join(f"    {line}" for line in text.splitlines() or [""])
-    return "\n\n".join(f"**Prompt**\n\n{block(prompt)}\n\n**Response**\n\n{block(response)}" for prompt, response in answers)
+    return "\n\n".join(
+        f"**Prompt**\n\n{block(prompt)}\n\n**Response**\n\n{block(response)}" for prompt, response in answers
+    )
 
 
 class TensorBoard:
@@ -71,12 +73,16 @@ class TensorBoard:
         self._file.add_event(Event(wall_time=time.time(), step=0, summary=text_pb("args", settings)))
 
     def log(self, step: int, values: Mapping[str, float]) -> None:
-        summary = self._summary(value=[self._summary.Value(tag=name, simple_value=value) for name, value in values.items()])
+        summary = self._summary(
+            value=[self._summary.Value(tag=name, simple_value=value) for name, value in values.items()]
+        )
         self._file.add_event(self._event(wall_time=time.time(), step=step, summary=summary))
         self._file.flush()
 
     def show(self, step: int, answers: Answers) -> None:
-        self._file.add_event(self._event(wall_time=time.time(), step=step, summary=self._text("responses", as_text(answers))))
+        self._file.add_event(
+            self._event(wall_time=time.time(), step=step, summary=self._text("responses", as_text(answers)))
+        )
         self._file.flush()
 
     def finish(self, status: Status) -> None:
@@ -128,7 +134,9 @@ class Trackio:
 
         project = run.project or os.environ.get("TRACKIO_PROJECT", "preftune")
         name = f"{run.name}-{run.id[:6]}"  # Trackio knows a run by its name alone
-        self._run = trackio.init(project=project, name=name, config=dict(run.config), resume="allow", embed=False, capture_console=False)
+        self._run = trackio.init(
+            project=project, name=name, config=dict(run.config), resume="allow", embed=False, capture_console=False
+        )
         self.place = f"trackio show --project {project}"
 
     def log(self, step: int, values: Mapping[str, float]) -> None:
@@ -160,11 +168,18 @@ class SwanLab:
         )
         log_dir = os.environ.get("SWANLAB_LOG_DIR", str(run.output / "swanlog"))
         init = partial(
-            swanlab.init, project=run.project or project, name=run.name, config=dict(run.config), log_dir=log_dir, settings=settings
+            swanlab.init,
+            project=run.project or project,
+            name=run.name,
+            config=dict(run.config),
+            log_dir=log_dir,
+            settings=settings,
         )
         lacks_key = settings.mode == "online" and settings.api_key is None
         try:
-            self._run = init(mode="offline") if lacks_key or settings.mode == "offline" else init(id=run.id, resume="allow")
+            self._run = (
+                init(mode="offline") if lacks_key or settings.mode == "offline" else init(id=run.id, resume="allow")
+            )
         except swanlab.exceptions.AuthenticationError:
             self._run = init(mode="offline")
         self.place = self._run.url if self._run.mode == "online" else f"swanlab sync {self._run.dir}"
@@ -200,12 +215,16 @@ class MLflow:
             settings = [Param(mlflow_name(key), str(value)[:6000]) for key, value in flat(run.config)]
             for start in range(0, len(settings), 100):  # the most that MLflow takes at once
                 self._client.log_batch(self._id, params=settings[start : start + 100])
-        page = "" if find_spec("flask") else "pip install mlflow && "  # mlflow-skinny writes without it, and shows nothing
+        page = (
+            "" if find_spec("flask") else "pip install mlflow && "
+        )  # mlflow-skinny writes without it, and shows nothing
         self.place = f"{page}mlflow ui --backend-store-uri {mlflow.get_tracking_uri()}"
 
     def log(self, step: int, values: Mapping[str, float]) -> None:
         now = int(time.time() * 1000)
-        self._client.log_batch(self._id, metrics=[self._metric(mlflow_name(name), value, now, step) for name, value in values.items()])
+        self._client.log_batch(
+            self._id, metrics=[self._metric(mlflow_name(name), value, now, step) for name, value in values.items()]
+        )
 
     def show(self, step: int, answers: Answers) -> None:
         self._client.log_text(self._id, as_text(answers), f"responses/step-{step:08}.md")

@@ -52,7 +52,9 @@ class Trackers:
     def _installed(self, name: str) -> bool:
         if find_spec(name) is not None:
             return True
-        self._say(t("{name} is not installed, so the run is not reported to it. Install it with `pip install {name}`.", name))
+        self._say(
+            t("{name} is not installed, so the run is not reported to it. Install it with `pip install {name}`.", name)
+        )
         return False
 
     def __enter__(self) -> Self:
@@ -95,13 +97,20 @@ class Trackers:
             why = memory.error if memory and memory.error else t("exit code {code}", code)
             log = self._output / FOLDER / f"{name}.log"
             self._say(
-                t("{name} stopped ({why}). The run continues without it, and metrics.jsonl has everything. Details: {log}", name, why, log)
+                t(
+                    "{name} stopped ({why}). The run continues without it, and metrics.jsonl has everything. Details: {log}",
+                    name,
+                    why,
+                    log,
+                )
             )
         elif memory and memory.place and name in self._unseen:
             self._unseen.remove(name)
             self._say(f"{name}: {memory.place}")
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         for process in self._running.values():
             assert process.stdin is not None
             try:
@@ -116,7 +125,13 @@ class Trackers:
                 self._news(name)
             except subprocess.TimeoutExpired:
                 process.returncode = 0  # it ends by itself: no warning about a child that still runs
-                self._say(t("{name} is not done after {patience:.0f} seconds: it continues in the background.", name, PATIENCE))
+                self._say(
+                    t(
+                        "{name} is not done after {patience:.0f} seconds: it continues in the background.",
+                        name,
+                        PATIENCE,
+                    )
+                )
 
 
 FOLDER = "trackers"
@@ -153,7 +168,9 @@ def read_memory(output: Path, tracker: str) -> Memory | None:
         return None
 
 
-def follow(output: Path, tracker: str, ended: threading.Event, opener: Callable[[TrackedRun], TrackerTarget] | None = None) -> None:
+def follow(
+    output: Path, tracker: str, ended: threading.Event, opener: Callable[[TrackedRun], TrackerTarget] | None = None
+) -> None:
     """Copy all rows of the run in `output` to the tracker until `ended` is set, and those that are there then."""
     file = memory_file(output, tracker)
     memory = read_memory(output, tracker) or Memory(uuid.uuid4().hex[:12])
@@ -202,7 +219,9 @@ def _answers(output: Path, newest: int | None) -> list[tuple[int, list[tuple[str
     found: dict[int, list[tuple[str, str]]] = {}
     for one in responses:
         turns = one["prompt"]
-        prompt = turns if isinstance(turns, str) else "\n\n".join(f"{turn['role']}: {turn['content']}" for turn in turns)
+        prompt = (
+            turns if isinstance(turns, str) else "\n\n".join(f"{turn['role']}: {turn['content']}" for turn in turns)
+        )
         texts = {0: one.get("before"), **{int(step): text for step, text in one.get("during", {}).items()}}
         texts |= {} if newest is None else {newest: one.get("after")}
         for step, text in texts.items():
@@ -214,7 +233,9 @@ def _answers(output: Path, newest: int | None) -> list[tuple[int, list[tuple[str
 def tracked(row: Mapping[str, Any]) -> dict[str, float]:
     """The numbers of a row of `metrics.jsonl` under their names in a tracker: `train/loss`, `eval/rewards/accuracies`."""
     names = METRICS | METRICS_OF_PREFERENCES if "logp_chosen" in row or "kl" in row else METRICS
-    numbers = {key: float(value) for key, value in row.items() if key not in _NOT_METRICS and isinstance(value, int | float)}
+    numbers = {
+        key: float(value) for key, value in row.items() if key not in _NOT_METRICS and isinstance(value, int | float)
+    }
     if "finished" in numbers:
         numbers["completions/clipped_ratio"] = 1 - numbers["finished"]
     return {f"{row['kind']}/{names.get(key, key)}": value for key, value in numbers.items()}
