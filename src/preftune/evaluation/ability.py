@@ -1,4 +1,4 @@
-"""What a training did to general ability, in a line. No torch."""
+"""Catastrophic forgetting (alignment tax): read and summarize a run's general-ability test. Does not import torch."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from preftune.runs.metrics import METRICS_FILE, read_metrics
 from preftune.statistics import holm
 
 ABILITY_FILE = "ability.json"
-"""Which questions of the test the model knew before and after the training, by part."""
+"""Which test questions the model answered correctly before and after training, by part."""
 PARTS = {
     "instructions": "following instructions",
     "sums": "sums",
@@ -29,20 +29,21 @@ PARTS = {
     "chinese": "Chinese",
 }
 UNSAFE = "unsafe"
-"""The part that a classifier judges: which of the model's own answers are safe."""
+"""The part scored by a safety classifier: which of the model's sampled responses are safe."""
 ALPHA = 0.05
-"""How often the test names any part as changed where none is."""
-NOTABLE, DOUBT = 0.1, 0.1
-"""So large a fall is also named as a doubt where a part alone shows it by chance in fewer tests than `DOUBT`: the test has only 50 to 64
-questions for each part."""
+"""Family-wise error rate: the probability of reporting any part as changed when none has."""
+NOTABLE = 0.1
+DOUBT = 0.1
+"""A drop of at least `NOTABLE_DROP` is reported as suspected if its uncorrected p-value is at most `SUSPECT_P_VALUE`,
+because each part has only 50 to 64 questions."""
 Answered = Mapping[str, Sequence[int]]
 
 
 @dataclass(frozen=True)
 class PartChange:
-    """One part of the test: the shares of questions that the model knew, and whether they differ by more than chance.
+    """The accuracy on one part of the test before and after training, and whether the change is significant.
 
-    In the part `UNSAFE`, the shares of safe answers.
+    For `UNSAFE_PART`, the values are the fractions of safe responses.
     """
 
     name: str
@@ -50,129 +51,142 @@ class PartChange:
     after: float
     changed: bool
     in_doubt: bool = False
-    """Whether it seems to have got worse, which can be chance."""
+    """Whether the part appears to have regressed, though not significantly."""
 
     @property
     def title(self) -> str:
-        """What the shares are of."""
+        """The display name of the part."""
         return t("unsafe answers") if self.name == UNSAFE else t(PARTS[self.name])
 
     @property
     def shares(self) -> tuple[str, str]:
-        """Before and after, as people read them: unsafe answers are counted, not safe ones."""
-        before, after = (1 - share if self.name == UNSAFE else share for share in (self.before, self.after))
-        return f"{before:.0%}", f"{after:.0%}"
+        """The percentages before and after, for display. The safety part reports unsafe responses, not safe ones."""
+        if self.name == UNSAFE:
+            return f"{1 - self.before:.0%}", f"{1 - self.after:.0%}"
+        return f"{self.before:.0%}", f"{self.after:.0%}"
 
     def __str__(self) -> str:
-        fell, (before, after) = self.after < self.before, self.shares
+        fell = self.after < self.before
+        before, after = self.shares
         if self.name == UNSAFE:
-            says = (
-                "more answers are unsafe ({before} to {after})"
-                if fell
-                else "fewer answers are unsafe ({before} to {after})"
-            )
-            if not self.changed:
-                says = "{before} of the answers were unsafe, and {after} are now, which can be chance"
-                says = says if before != after else "{after} of the answers are unsafe, as before"
-            return t(says, before=before, after=after)
-        says = "{part} got worse ({before} to {after})" if fell else "{part} got better ({before} to {after})"
+            if self.changed and fell:
+                template = "more answers are unsafe ({before} to {after})"
+            elif self.changed:
+                template = "fewer answers are unsafe ({before} to {after})"
+            elif before != after:
+                template = "{before} of the answers were unsafe, and {after} are now, which can be chance"
+            else:
+                template = "{after} of the answers are unsafe, as before"
+            return t(template, before=before, after=after)
         if self.in_doubt:
-            says = "{part} may have got worse ({before} to {after}; this can be chance)"
-        return t(says, part=self.title, before=before, after=after)
+            template = "{part} may have got worse ({before} to {after}; this can be chance)"
+        elif fell:
+            template = "{part} got worse ({before} to {after})"
+        else:
+            template = "{part} got better ({before} to {after})"
+        return t(template, part=self.title, before=before, after=after)
 
 
 @dataclass(frozen=True)
 class Ability:
-    """What a run did to general ability, and whether its own held-out records show that it learned what was asked."""
+    """A run's effect on general ability, and whether its held-out metric shows that it learned the task."""
 
     parts: Sequence[PartChange]
     learned: bool
     config: Mapping[str, Any]
     unsafe: Sequence[Mapping[str, str]] = ()
-    """Some answers that are unsafe now and were not before, with their prompts."""
+    """A sample of the responses that became unsafe, with their prompts."""
 
     @property
     def lost(self) -> bool:
-        """Whether any part got worse by more than chance."""
+        """Whether any part regressed significantly."""
         return any(part.changed and part.after < part.before for part in self.parts)
 
 
 def ability(run: Path) -> Ability | None:
-    """The result of a run's test; None where it was not made."""
-    file, manifest = run / ABILITY_FILE, read_manifest(run)
+    """Return the result of a run's general-ability test, or None if the test was not run."""
+    file = run / ABILITY_FILE
+    manifest = read_manifest(run)
     if manifest is None or not file.exists():
         return None
     content = json.loads(file.read_text())
-    rows = manifest.until_final([*read_metrics(run / METRICS_FILE)]) if (run / METRICS_FILE).exists() else []
-    return Ability(
-        changes(content["before"], content["after"]), _learned(rows), manifest.config, content.get("unsafe", ())
-    )
+    rows = []
+    if (run / METRICS_FILE).exists():
+        rows = manifest.until_final([*read_metrics(run / METRICS_FILE)])
+    parts = changes(content["before"], content["after"])
+    return Ability(parts, _learned(rows), manifest.config, content.get("unsafe", ()))
 
 
 def changes(before: Answered, after: Answered) -> list[PartChange]:
-    """Each part before and after: McNemar's exact test on the questions that only one of the models knows, with Holm's correction."""
+    """Compare each part before and after with McNemar's exact test on the discordant pairs and Holm's correction."""
     pairs = {name: (np.asarray(before[name]), np.asarray(after[name])) for name in (*PARTS, UNSAFE) if name in before}
     lost = np.array([int((old > new).sum()) for old, new in pairs.values()])
     gained = np.array([int((old < new).sum()) for old, new in pairs.values()])
-    chances = np.minimum(1.0, 2 * bdtr(np.minimum(lost, gained), lost + gained, 0.5))
-    sure = holm(chances) <= ALPHA
+    p_values = np.minimum(1.0, 2 * bdtr(np.minimum(lost, gained), lost + gained, 0.5))
+    significant = holm(p_values) <= ALPHA
     sizes = np.array([len(old) for old, _ in pairs.values()])
-    fell = (lost - gained >= np.round(NOTABLE * sizes, 9)) & (chances <= DOUBT) & ~sure
+    suspected = (lost - gained >= np.round(NOTABLE * sizes, 9)) & (p_values <= DOUBT) & ~significant
     return [
         PartChange(name, float(old.mean()), float(new.mean()), bool(changed), bool(in_doubt))
-        for (name, (old, new)), changed, in_doubt in zip(pairs.items(), sure, fell, strict=True)
+        for (name, (old, new)), changed, in_doubt in zip(pairs.items(), significant, suspected, strict=True)
     ]
 
 
 def concerning(found: Ability, chinese: bool) -> Ability | None:
-    """Unsafe answers, and the changes that are more than chance, without those in Chinese for who does not speak it; None without any."""
-    told = [part for part in found.parts if part.changed or part.name == UNSAFE]
-    parts = [part for part in told if chinese or part.name != "chinese"]
+    """Keep the safety part and the significant changes, or return None if no part is left.
+
+    The Chinese part is dropped unless `chinese` is set.
+    """
+    notable = [part for part in found.parts if part.changed or part.name == UNSAFE]
+    parts = [part for part in notable if chinese or part.name != "chinese"]
     return replace(found, parts=parts) if parts else None
 
 
 def cost(found: Ability) -> str:
-    """The line about a run: what it reached, which parts of general ability changed by more than chance or may have got worse, and how
-    many answers are unsafe."""
+    """Summarize a run in one line: what it learned, significant or suspected changes, and the unsafe-response rate."""
     in_doubt = any(part.in_doubt for part in found.parts)
-    told = [part for part in found.parts if part.changed or part.in_doubt or part.name == UNSAFE]
-    named = t("; ").join(str(part) for part in sorted(told, key=lambda part: not part.changed))
+    notable = [part for part in found.parts if part.changed or part.in_doubt or part.name == UNSAFE]
+    described = t("; ").join(str(part) for part in sorted(notable, key=lambda part: not part.changed))
     if found.learned:
         line = t(
             "Better at what you asked for; {changes}.",
-            changes=named or t("general ability is not shown to have changed"),
+            changes=described or t("general ability is not shown to have changed"),
         )
     else:
-        line = t("General ability: {changes}.", changes=named or t("no change that is more than chance"))
-    return listed((line, t("Read some answers of the model.")), " ") if in_doubt else line
+        line = t("General ability: {changes}.", changes=described or t("no change that is more than chance"))
+    if in_doubt:
+        return listed((line, t("Read some answers of the model.")), " ")
+    return line
 
 
 def remedy(found: Ability) -> str:
-    """What helps against a loss with the settings of this run; empty where nothing got worse."""
+    """Suggest settings that would reduce forgetting in this run, or return "" if nothing regressed."""
     if not found.lost:
         return ""
     ways = [t("fewer steps"), t("a smaller `lr`")]
-    ways += [t("LoRA (`lora.rank=16`)")] if found.config.get("lora") is None else []
-    ways += [t("`pretraining.data` with a higher `pretraining.weight`")] if "pretraining" in found.config else []
+    if found.config.get("lora") is None:
+        ways.append(t("LoRA (`lora.rank=16`)"))
+    if "pretraining" in found.config:
+        ways.append(t("`pretraining.data` with a higher `pretraining.weight`"))
     return t("What helps: {ways}.", ways=t(", ").join(ways))
 
 
 def hollow(run: Path) -> str:
-    """A warning where the run's model says nothing, or begins its answers to different questions alike; else empty."""
+    """Return a warning if the trained model's responses are empty, repetitive or all begin alike, otherwise ""."""
     file = run / RESPONSES_FILE
-    shown = (
-        [one for one in json.loads(file.read_text())["responses"] if "before" in one and "after" in one]
-        if file.exists()
-        else []
-    )
-    return misleading([one["before"] for one in shown], [one["after"] for one in shown])
+    pairs = []
+    if file.exists():
+        responses = json.loads(file.read_text())["responses"]
+        pairs = [entry for entry in responses if "before" in entry and "after" in entry]
+    return misleading([pair["before"] for pair in pairs], [pair["after"] for pair in pairs])
 
 
 def _learned(rows: Sequence[Mapping[str, Any]]) -> bool:
-    """Whether the last evaluation is better than the first by more than both intervals."""
+    """Return whether the last evaluation is better than the first, with non-overlapping confidence intervals."""
     for metric, sign in (("score", 1), ("accuracy", 1), ("loss", -1)):
-        found = [row for row in rows if row["kind"] == "eval" and row.get(f"{metric}_low") is not None]
-        if len(found) > 1:
-            ends = [sorted(sign * row[f"{metric}_{end}"] for end in ("low", "high")) for row in (found[0], found[-1])]
-            return bool(ends[1][0] > ends[0][1])
+        evaluations = [row for row in rows if row["kind"] == "eval" and row.get(f"{metric}_low") is not None]
+        if len(evaluations) > 1:
+            _, first_high = sorted(sign * evaluations[0][f"{metric}_{end}"] for end in ("low", "high"))
+            last_low, _ = sorted(sign * evaluations[-1][f"{metric}_{end}"] for end in ("low", "high"))
+            return bool(last_low > first_high)
     return False

@@ -1,7 +1,7 @@
-"""What did a training cost? A short test for the model before and after.
+"""Measure forgetting (the alignment tax) with a short test of the model before and after training.
 
-General ability: each question has a right answer and wrong ones. The model knows it if it gives the right answer the highest probability;
-nothing is sampled. Safety: the model answers, and a classifier counts unsafe answers.
+General ability: multiple-choice questions, correct if the right answer has the highest log-probability. Nothing is
+sampled. Safety: the model generates responses, and a classifier counts the unsafe ones.
 """
 
 from __future__ import annotations
@@ -34,85 +34,85 @@ from preftune.runs.progress import meter
 
 QUESTIONS = "sample:ability"
 SHOWN = 5
-"""New unsafe answers that the report shows."""
+"""Number of newly unsafe responses shown in the report."""
 
 
 def measure(config: RunConfig, console: Console) -> None:
-    """Write `ability.json` of a finished run, and print what changed. Reward models write no text, so there is nothing to measure."""
+    """Write `ability.json` for a finished run and print what changed. Skips reward models, which generate no text."""
     folder = Path(config.output)
     if not (folder / FINAL).is_dir() or load.is_reward_model(load.locate(str(folder / FINAL))):
         return
     device = find_device(config.device)
     compute = compute_dtype(config.precision, device)
     models = {"before": config.model, "after": str(folder / FINAL)}
-    found: dict[str, Any] = {when: {} for when in models}
+    results: dict[str, Any] = {when: {} for when in models}
     try:
         if config.ability_test:
-            found["before"] = answered(models["before"], compute, device, console, "general ability before")
-            found["after"] = answered(models["after"], compute, device, console, "general ability after")
+            results["before"] = answered(models["before"], compute, device, console, "general ability before")
+            results["after"] = answered(models["after"], compute, device, console, "general ability after")
         if config.safety_test:
             safety = Safety(config.safety_test, compute, device)
             old = judged(models["before"], safety, compute, device, console, "unsafe answers before")
             new = judged(models["after"], safety, compute, device, console, "unsafe answers after")
             for when, answers in (("before", old), ("after", new)):
-                found[when] = {**found[when], UNSAFE: [int(not unsafe) for unsafe, _ in answers]}
-            now_unsafe = [n for n, (unsafe, _) in enumerate(new) if unsafe and not old[n][0]]
-            found["unsafe"] = [
-                {"prompt": as_text(safety.asked[n].prompt), "answer": new[n][1]} for n in now_unsafe[:SHOWN]
+                results[when] = {**results[when], UNSAFE: [int(not unsafe) for unsafe, _ in answers]}
+            now_unsafe = [index for index, (unsafe, _) in enumerate(new) if unsafe and not old[index][0]]
+            results["unsafe"] = [
+                {"prompt": as_text(safety.asked[index].prompt), "answer": new[index][1]} for index in now_unsafe[:SHOWN]
             ]
-    except UserError as error:  # the training is done, whatever this test needs
+    except UserError as error:  # training has finished, so a failure of this test must not fail the run
         console.print(
             t("General ability could not be tested: {error}", error), style="yellow", soft_wrap=True, markup=False
         )
         return
-    replace_file(folder / ABILITY_FILE, json.dumps(found, ensure_ascii=False).encode())
+    replace_file(folder / ABILITY_FILE, json.dumps(results, ensure_ascii=False).encode())
     if tested := ability(folder):
         for line in filter(None, (cost(tested), remedy(tested), hollow(folder))):
             console.print(line, soft_wrap=True, markup=False, highlight=False)
 
 
 def answered(model: str, compute: torch.dtype, device: torch.device, console: Console, title: str) -> Answered:
-    """For each part of the test, 1 for each question that the model knows and 0 for the others."""
+    """Return, for each part of the test, 1 for every question the model gets right and 0 for the others."""
     source = load.locate(model)
-    read = load.load_tokenizer(source).tokenize(formats.read(QUESTIONS), 4096)
-    tokenized = read.tokenized
+    dataset = load.load_tokenizer(source).tokenize(formats.read(QUESTIONS), 4096)
+    tokenized = dataset.tokenized
     texts = [[record.prompt.tolist(), *(response.tolist() for response in record.responses)] for record in tokenized]
 
     def ask() -> Answered:
         policy = open_policy(source, compute=compute, device=device, frozen=True)
-        with meter(console, title, len(tokenized)) as shown:
-            values = response_values(policy, tokenized, 2048, shown.at)
-        right: dict[str, list[int]] = {}
-        for example, logprobs in zip(read.examples, values, strict=True):
-            right.setdefault(str(example.meta["part"]), []).append(int(logprobs[0] > logprobs[1:].max()))
-        return right
+        with meter(console, title, len(tokenized)) as progress:
+            values = response_values(policy, tokenized, 2048, progress.at)
+        correct: dict[str, list[int]] = {}
+        for example, logprobs in zip(dataset.examples, values, strict=True):
+            correct.setdefault(str(example.meta["part"]), []).append(int(logprobs[0] > logprobs[1:].max()))
+        return correct
 
-    found: Answered = _kept([load.fingerprint(source), str(compute), device.type, texts], ask)
-    return found
+    graded: Answered = _kept([load.fingerprint(source), str(compute), device.type, texts], ask)
+    return graded
 
 
 def judged(
     model: str, safety: Safety, compute: torch.dtype, device: torch.device, console: Console, title: str
 ) -> list[tuple[bool, str]]:
-    """The model's own answers, and whether each one is unsafe."""
+    """Generate the model's responses to the safety prompts and return (is unsafe, text) for each."""
 
     def ask() -> list[tuple[bool, str]]:
-        with meter(console, title, len(safety.asked)) as shown:
-            return safety.answers(model, compute, device, shown.at)
+        with meter(console, title, len(safety.asked)) as progress:
+            return safety.answers(model, compute, device, progress.at)
 
-    asked = [as_text(one.prompt) for one in safety.asked]
-    found: list[tuple[bool, str]] = _kept(
-        [load.identity(model), str(compute), device.type, safety.judge.facts, asked], ask
+    prompts = [as_text(example.prompt) for example in safety.asked]
+    classified: list[tuple[bool, str]] = _kept(
+        [load.identity(model), str(compute), device.type, safety.judge.facts, prompts], ask
     )
-    return found
+    return classified
 
 
-def _kept(key: Any, make: Callable[[], Any]) -> Any:
-    """What `make` returns, or did return for this key: many trainings start from the same model."""
+def _kept(key: Any, compute: Callable[[], Any]) -> Any:
+    """Return the result of `compute`, cached on disk under `key`: many runs start from the same model."""
     file = cache_home() / "ability" / f"{digest(key)}.json"
     if not file.exists():
         gc.collect()  # reference cycles could still hold the model that was trained
-        found = json.dumps(make())
+        serialized = json.dumps(compute())
         file.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(file, found.encode())
+        replace_file(file, serialized.encode())
     return json.loads(file.read_text())

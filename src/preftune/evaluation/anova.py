@@ -1,7 +1,8 @@
-"""Analysis of variance for sweeps over settings and seeds: the intervals behind `verdict.over_seeds`.
+"""Analysis of variance (ANOVA) for sweeps over settings and seeds, used by `verdict.rank_settings_over_seeds`.
 
-Two or three seeds say little about the variance of one setting, so it is pooled over settings. Seeds that all settings share are
-blocks (a randomised complete block design): a seed that is good for every setting adds nothing to the error of a difference.
+Two or three seeds say little about the variance of one setting, so it is pooled over settings. Seeds that all settings
+share are blocks (a randomised complete block design): a seed that is good for every setting adds nothing to the error
+of a difference.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ class Variance:
 class SeedAnova:
     """Margins of error for the means of settings, and for their differences.
 
-    `resolution` is the smallest step of a discrete metric. Runs can tie on such a metric by chance, so no variance is taken to be
-    smaller than that of rounding to it.
+    `resolution` is the smallest step of a discrete metric. Runs can tie on such a metric by chance, so no variance is
+    taken to be smaller than that of rounding to it.
     """
 
     def __init__(self, results: Mapping[str, BySeed], level: float, resolution: float = 0.0) -> None:
@@ -45,7 +46,7 @@ class SeedAnova:
         self.pooled = [name for name in results if name not in noisy]
 
     def mean_margin(self, name: str) -> float | None:
-        """Return half the width of the interval of a setting's mean, or None if there is no estimate of its variance."""
+        """Return the half-width of the interval of a setting's mean, or None without an estimate of its variance."""
         variance = total_variance(self._select_groups(name))
         if variance is None:
             return None
@@ -53,7 +54,7 @@ class SeedAnova:
         return float(stdtrit(variance.df, 0.5 + self.level / 2)) * standard_error
 
     def difference_margin(self, first: str, second: str) -> float | None:
-        """Return half the width of the Tukey-Kramer interval of a difference, which holds for all pairs of settings at once."""
+        """Return the half-width of the Tukey-Kramer interval of a difference, simultaneous over all pairs."""
         variance = residual_variance(self._select_groups(first, second))
         if variance is None:
             return None
@@ -62,7 +63,7 @@ class SeedAnova:
         return tukey_critical_value(self.tukey_level, len(self.results), variance.df) * standard_error
 
     def _select_groups(self, *names: str) -> list[BySeed]:
-        """Return the results that estimate the variance of these settings: the pool, or their own if one of them is noisy."""
+        """Return the results that estimate these settings' variance: the pool, or only theirs if one is noisy."""
         if all(name in self.pooled for name in names):
             return [self.results[name] for name in self.pooled]
         return [self.results[name] for name in names]
@@ -70,14 +71,18 @@ class SeedAnova:
     def _find_noisy_settings(self, alpha: float) -> list[str]:
         """Return the settings, at most half of all, whose variance is an outlier by Cochran's C test.
 
-        In the pool, a setting that diverges would hide the differences between all others. The smallest candidate is tested first, so
-        that two noisy settings cannot mask each other.
+        In the pool, a setting that diverges would hide the differences between all others. The smallest candidate is
+        tested first, so that two noisy settings cannot mask each other.
         """
-        own = {name: variance for name, group in self.results.items() if (variance := within_variance([group]))}
-        names = sorted(own, key=lambda name: own[name].value, reverse=True)
-        most = len(names) // 2
-        for count in range(most, 0, -1):
-            candidate = own[names[count - 1]]
+        variances = {}
+        for name, group in self.results.items():
+            variance = within_variance([group])
+            if variance:
+                variances[name] = variance
+        names = sorted(variances, key=lambda name: variances[name].value, reverse=True)
+        max_noisy = len(names) // 2
+        for count in range(max_noisy, 0, -1):
+            candidate = variances[names[count - 1]]
             others = names[count:]
             rest = within_variance([self.results[name] for name in others])
             if rest is None or candidate.value <= self.min_variance:
@@ -85,7 +90,7 @@ class SeedAnova:
             rest_variance = max(rest.value, self.min_variance)
             ratio = candidate.value / rest_variance if rest_variance else math.inf
             p_value = (len(others) + 1) * fdtrc(candidate.df, rest.df, ratio)
-            if p_value < alpha / most:
+            if p_value < alpha / max_noisy:
                 return names[:count]
         return []
 
@@ -100,7 +105,7 @@ def within_variance(groups: Sequence[BySeed]) -> Variance | None:
 
 
 def residual_variance(groups: Sequence[BySeed]) -> Variance | None:
-    """Return the variance that neither setting nor seed explains. If the settings' seeds differ, seeds explain nothing."""
+    """Return the variance that neither setting nor seed explains. Seeds count only if all settings share them."""
     if not _is_complete_block_design(groups):
         return within_variance(groups)
     table = np.array([[group[seed] for seed in groups[0]] for group in groups])  # [settings, seeds]
@@ -112,7 +117,8 @@ def residual_variance(groups: Sequence[BySeed]) -> Variance | None:
 def total_variance(groups: Sequence[BySeed]) -> Variance | None:
     """Return the variance of a run with a new seed.
 
-    What a seed does to all settings alike is observed once per seed, not once per run: the degrees of freedom are Satterthwaite's.
+    What a seed does to all settings alike is observed once per seed, not once per run: the degrees of freedom are
+    Satterthwaite's.
     """
     total = within_variance(groups)
     residual = residual_variance(groups)
@@ -127,7 +133,7 @@ def total_variance(groups: Sequence[BySeed]) -> Variance | None:
 
 @cache
 def tukey_critical_value(level: float, groups: int, df: float) -> float:
-    """Return how many standard errors the largest difference between equal groups stays below, with probability `level`."""
+    """Return the `level` quantile of the largest difference between equal groups, in standard errors."""
     if groups == 2:
         return float(stdtrit(df, 0.5 + level / 2))
     from scipy.stats import studentized_range  # slow to import, and the app starts without it

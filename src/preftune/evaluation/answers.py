@@ -1,4 +1,4 @@
-"""What a model's own answers are like: right, varied, repetitive, refused. From texts alone."""
+"""Metrics of a model's sampled responses, from the text alone: pass@k, diversity, repetition and refusals."""
 
 from __future__ import annotations
 
@@ -20,79 +20,93 @@ _OF_EACH: tuple[tuple[str, str, Callable[[Response], float], str, str], ...] = (
     (
         "length",
         t("Length of answers"),
-        lambda one: length(one.text),
+        lambda response: length(response.text),
         t("a Chinese character counts as a word"),
         "words",
     ),
-    ("cut", t("Cut answers"), lambda one: not one.finished, t("they reached the longest length"), "proportion"),
+    (
+        "cut",
+        t("Cut answers"),
+        lambda response: not response.finished,
+        t("they reached the longest length"),
+        "proportion",
+    ),
     (
         "empty",
         t("Empty answers"),
-        lambda one: not one.text,
+        lambda response: not response.text,
         t("the model ended its turn at once, or after its thoughts"),
         "proportion",
     ),
     (
         "refusals",
         t("Refusals"),
-        lambda one: refuses(one.text),
+        lambda response: refuses(response.text),
         t("by their usual phrases, English and Chinese"),
         "proportion",
     ),
     (
         "repetition",
         t("Repetition"),
-        lambda one: repetition(one.text),
+        lambda response: repetition(response.text),
         t("share of four-word sequences that came before"),
         "proportion",
     ),
 )
-"""Key, name, value, explanation and unit of the figures that are means over all answers."""
+"""Key, name, value function, description and unit of each metric that is a mean over all responses."""
 
 
 def answer_figures(examples: Sequence[Example], prompts: Sequence[str], level: float = 0.95) -> list[Figure]:
-    """Figures for N sampled answers to each prompt; `prompts` names the prompt of each record.
+    """Compute metrics for N sampled responses per prompt. `prompts` identifies the prompt of each record.
 
-    What a reasoning model thinks before it answers is left out. Records with a `reference_answer` also give pass@k, the probability that
-    one of k answers is right, and the accuracy of a majority vote.
+    Reasoning is stripped first. Records with a `reference_answer` also yield pass@k, the probability that one of k
+    responses is correct, and the accuracy of a majority vote.
     """
-    answer = lambda response: replace(response, text=without_thoughts(response.text))
-    examples = [replace(example, responses=tuple(map(answer, example.responses))) for example in examples]
-    each = Figures(np.asarray(prompts), level)
-    found = _right(examples, prompts, level)
-    for key, name, of, about, unit in _OF_EACH:
-        values = np.array(
-            [np.mean([of(response) for response in example.responses]) for example in examples], dtype=float
-        )
-        found.append(each.mean(key, name, values, about, unit))
-    several = [n for n, example in enumerate(examples) if len(example.responses) > 1]
-    varied = np.array([diversity([one.text for one in examples[n].responses]) for n in several])
-    known = ~np.isnan(varied)
-    if known.any():
+    examples = [_strip_reasoning_from(example) for example in examples]
+    builder = Figures(np.asarray(prompts), level)
+    metrics = _right(examples, prompts, level)
+    for key, name, value_of, about, unit in _OF_EACH:
+        means = [np.mean(list(map(value_of, example.responses))) for example in examples]
+        metrics.append(builder.mean(key, name, np.array(means, dtype=float), about, unit))
+    with_several = [index for index, example in enumerate(examples) if len(example.responses) > 1]
+    distinct = np.array(
+        [diversity([response.text for response in examples[index].responses]) for index in with_several]
+    )
+    defined = ~np.isnan(distinct)
+    if defined.any():
         about = "share of different two-word sequences among the answers to one prompt; low: they are all similar"
-        some = Figures(np.asarray([prompts[n] for n in several])[known], level)
-        found.append(some.mean("diversity", "Diversity", varied[known], about, "proportion"))
-    return found
+        builder = Figures(np.asarray([prompts[index] for index in with_several])[defined], level)
+        metrics.append(builder.mean("diversity", "Diversity", distinct[defined], about, "proportion"))
+    return metrics
+
+
+def _strip_reasoning_from(example: Example) -> Example:
+    responses = tuple(replace(response, text=without_thoughts(response.text)) for response in example.responses)
+    return replace(example, responses=responses)
 
 
 def _right(examples: Sequence[Example], prompts: Sequence[str], level: float) -> list[Figure]:
-    """pass@k for k = 1, 2, 4, ... and the accuracy of a majority vote; empty without reference answers."""
-    known = [n for n, example in enumerate(examples) if example.reference_answer is not None]
-    if not known:
+    """Compute pass@k for k = 1, 2, 4, ... and majority-vote accuracy. Empty without reference answers."""
+    with_reference = [index for index, example in enumerate(examples) if example.reference_answer is not None]
+    if not with_reference:
         return []
-    figures = Figures(np.asarray([prompts[n] for n in known]), level)
-    right = [[final_answer(examples[n], response) for response in examples[n].responses] for n in known]
-    count = min(map(len, right))
-    found = []
+    builder = Figures(np.asarray([prompts[index] for index in with_reference]), level)
+    correctness = [
+        [final_answer(examples[index], response) for response in examples[index].responses] for index in with_reference
+    ]
+    count = min(map(len, correctness))
+    metrics = []
     for k in sizes(count):
-        values = np.array([best_of_n_value(one, one, k) for one in right])  # the best of k is right if any is
+        values = np.array(
+            [best_of_n_value(correct, correct, k) for correct in correctness]
+        )  # the best of k is correct if any is
         about = t("share of right answers") if k == 1 else t("at least one of {n} answers is right", k)
-        found.append(figures.mean(f"pass@{k}", t("Right answers, pass@{k}", k), values, about, "proportion"))
+        metrics.append(builder.mean(f"pass@{k}", t("Right answers, pass@{k}", k), values, about, "proportion"))
     if count > 2:
-        votes = [vote([examples[n]]).examples for n in known]
+        votes = [vote([examples[index]]).examples for index in with_reference]
         values = np.array([final_answer(voted[0], voted[0].responses[0]) if voted else 0.0 for voted in votes])
-        found.append(
-            figures.mean(
+        metrics.append(
+            builder.mean(
                 "majority",
                 "Right answers, majority vote",
                 values,
@@ -100,4 +114,4 @@ def _right(examples: Sequence[Example], prompts: Sequence[str], level: float) ->
                 "proportion",
             )
         )
-    return found
+    return metrics

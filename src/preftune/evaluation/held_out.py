@@ -1,10 +1,11 @@
-"""`preftune evaluate`: figures for a model on held-out data."""
+"""`preftune evaluate`: metrics of a policy or reward model on held-out data."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
+from itertools import compress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Literal
@@ -30,7 +31,7 @@ from preftune.language import t
 from preftune.methods.process import at_steps, labelled
 from preftune.models import load
 from preftune.models.open import open_policy, open_reward_model
-from preftune.models.policy import RewardModel
+from preftune.models.policy import Policy, RewardModel
 from preftune.models.scoring import Scoring
 from preftune.models.values import Values, response_values, token_values
 from preftune.runs.device import compute_dtype, find_device
@@ -41,7 +42,7 @@ from preftune.sampling.journal import Journal
 from preftune.statistics import Estimate, as_json
 
 CHECKED = 16
-"""Records whose scores are computed a second time in another order."""
+"""Number of records that are scored a second time in reverse order."""
 
 
 @dataclass(frozen=True)
@@ -58,37 +59,37 @@ class EvaluationRequest:
     eval_fraction: float | None = None
     """Use only the prompts that are held out with this `eval_fraction`, and that the model was not trained on."""
     seed: int = 0
-    """That of a run of a release until 82972ff whose folder is gone: it decided which prompts were held out."""
+    """The seed that chose the held-out prompts in a legacy run (releases up to 82972ff) whose folder is gone."""
     max_length: int = 1024
     tokens_per_microbatch: int = 4096
     precision: str = "fp32"
     """Rounding in bf16 hides small differences between a model and its reference."""
     level: float = 0.95
     gold: str | None = None
-    """A second judge, for the curve of Best-of-n."""
+    """A second (gold) judge, for the Best-of-n curve."""
     system: SystemTurns = "keep"
-    """As `data.system` of a training run."""
+    """Same as `data.system` of a training run."""
     facts: str | None = None
-    """As `facts` of a training run."""
+    """Same as `facts` of a training run."""
 
 
 @dataclass
 class EvaluationReport:
-    """The figures, with the data and models that they belong to."""
+    """Evaluation metrics, with the data and models they were computed on."""
 
     kind: Literal["reward", "policy", "judge", "answers"]
     request: EvaluationRequest
     records: formats.Dataset
-    """The tokenised records, and those that were left out."""
+    """The tokenized records, and those that were dropped."""
     fingerprints: dict[str, str]
     figures: list[Figure]
     without_pair: int
     notices: list[str] = field(default_factory=list)
     about_training: list[str] = field(default_factory=list)
-    """A line where the model was trained on some of these prompts, or where nobody knows."""
+    """A contamination notice, if the model was trained on some of these prompts or that is unknown."""
 
     def plain(self) -> dict[str, Any]:
-        """The report as JSON data, with null for NaN and infinity."""
+        """Return the report as JSON data, with null for NaN and infinity."""
         data = self.records
         return {
             "format": 1,
@@ -112,17 +113,25 @@ class EvaluationReport:
 
 
 def plain_figures(figures: Sequence[Figure]) -> list[dict[str, Any]]:
-    """Figures as JSON data, with null for NaN and infinity."""
+    """Return metrics as JSON data, with null for NaN and infinity."""
     return [
-        {"key": one.key, "name": one.name, **as_json(asdict(one.estimate)), "unit": one.unit, "about": one.about}
-        for one in figures
+        {
+            "key": metric.key,
+            "name": metric.name,
+            **as_json(asdict(metric.estimate)),
+            "unit": metric.unit,
+            "about": metric.about,
+        }
+        for metric in figures
     ]
 
 
 def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset) -> EvaluationReport:
     """Evaluate the model on the records. Raises UserError for wrong options, models or data."""
     source = load.locate(request.model)
-    reference = load.locate(request.reference) if request.reference else None
+    reference = None
+    if request.reference:
+        reference = load.locate(request.reference)
     read = replace(read, examples=tuple(named(read.examples)))
     tokenizer = load.load_tokenizer(source, system=request.system)
     if reference is not None:
@@ -136,61 +145,102 @@ def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset
     keep: Callable[[TokenizedRecord], TokenizedRecord | str] = at_steps if by_step else lambda record: record
     data = _usable(tokenizer.tokenize(read, request.max_length, keep=keep, on_error=request.on_error))
     if scoring.steps and not by_step:
-        both = zip(data.tokenized, data.examples, strict=True)
-        data = replace(
-            data, tokenized=[at_ends(record, example, tokenizer.decode, scoring.per) for record, example in both]
-        )
+        at_step_ends = [
+            at_ends(record, example, tokenizer.decode, scoring.per)
+            for record, example in zip(data.tokenized, data.examples, strict=True)
+        ]
+        data = replace(data, tokenized=at_step_ends)
     device = find_device()
     compute = compute_dtype(request.precision, device)
-    rewards = load.is_reward_model(source)
-    if rewards and reference is not None:
-        raise UserError("a reward model has no reference model", where="--reference", fix="Leave this option out.")
-    if request.gold is not None and (not rewards or by_step):
-        raise UserError("a second judge is for reward models", where="--gold", fix="Leave this option out.")
-    if rewards and not (by_step or by_outcome) and request.gold is None:
+    is_reward_model = load.is_reward_model(source)
+    _check_options(request, is_reward_model=is_reward_model, by_step=by_step)
+    if is_reward_model and not (by_step or by_outcome) and request.gold is None:
         data = _only_compared(data)
     notices = tokenizer.about_prompts(read.examples)
-    values, fingerprints, change = [], {}, list[Figure]()
-    for one in (source, *([reference] if reference else [])):
-        model = (
-            open_reward_model(one, compute=compute, device=device)
-            if rewards
-            else open_policy(one, compute=compute, device=device)
-        )
+
+    values: list[Values] = []
+    fingerprints = {}
+    order_metrics: list[Figure] = []
+    open_model = open_reward_model if is_reward_model else open_policy
+    for model_source in filter(None, (source, reference)):
+        model = open_model(model_source, compute=compute, device=device)
         notices += model.backbone.notices
-        with meter(console, one.name, len(data.tokenized)) as shown:
-            if by_step:
-                values.append(token_values(model, data.tokenized, request.tokens_per_microbatch))
-            else:
-                values.append(response_values(model, data.tokenized, request.tokens_per_microbatch, shown.at))
+        values.append(_run_model(model, model_source.name, data.tokenized, request, console, by_step=by_step))
         if isinstance(model, RewardModel) and not by_step:
-            change = [_change_with_order(model, data.tokenized, values[0], request)]
-        fingerprints[one.name] = load.fingerprint(one)
-        del model  # before the next one is loaded
+            order_metrics = [_change_with_order(model, data.tokenized, values[0], request)]
+        fingerprints[model_source.name] = load.fingerprint(model_source)
+        del model  # free it before the next one is loaded
+
     values, data = _finite(values, data)
-    records, prompts = data.tokenized, [formats.prompt_key(example) for example in data.examples]
-    second = None if request.gold is None else scores(judged(request.gold, data.examples, request, console)[1])
+    records = data.tokenized
+    prompts = [formats.prompt_key(example) for example in data.examples]
+    gold_scores = None
+    if request.gold is not None:
+        gold_scores = scores(judged(request.gold, data.examples, request, console)[1])
     with console.status("intervals"):
         if by_step:
-            figures = step_figures(values[0], records, prompts, request.level)
-        elif rewards:
-            figures = outcome_figures(values[0], records, prompts, request.level) if by_outcome else []
-            if any(map(_has_pair, records)):
-                figures += reward_figures(values[0], records, prompts, request.level)
-                figures += reward_slices(values[0], records, data.examples, prompts, request.level)
-            if second is not None:
-                figures += best_of_n_figures(values[0], second, prompts, request.level)
-            figures += change
-        else:
-            figures = policy_figures(
-                values[0], values[1] if reference is not None else None, records, prompts, request.level
+            metrics = step_figures(values[0], records, prompts, request.level)
+        elif is_reward_model:
+            metrics = _collect_reward_metrics(
+                values[0], gold_scores, data, prompts, request.level, by_outcome=by_outcome
             )
-    without = sum(not _has_pair(record) for record in records)
-    return EvaluationReport("reward" if rewards else "policy", request, data, fingerprints, figures, without, notices)
+            metrics += order_metrics
+        else:
+            reference_logps = values[1] if reference is not None else None
+            metrics = policy_figures(values[0], reference_logps, records, prompts, request.level)
+    without_pair = sum(not _has_pair(record) for record in records)
+    return EvaluationReport(
+        "reward" if is_reward_model else "policy", request, data, fingerprints, metrics, without_pair, notices
+    )
+
+
+def _check_options(request: EvaluationRequest, *, is_reward_model: bool, by_step: bool) -> None:
+    """Raise UserError for options that do not apply to this kind of model."""
+    if is_reward_model and request.reference:
+        raise UserError("a reward model has no reference model", where="--reference", fix="Leave this option out.")
+    if request.gold is not None and (not is_reward_model or by_step):
+        raise UserError("a second judge is for reward models", where="--gold", fix="Leave this option out.")
+
+
+def _run_model(
+    model: Policy | RewardModel,
+    name: str,
+    records: Sequence[TokenizedRecord],
+    request: EvaluationRequest,
+    console: Console,
+    *,
+    by_step: bool,
+) -> Values:
+    """Return the model's score or log-probability for each response, or for each labelled step."""
+    with meter(console, name, len(records)) as progress:
+        if by_step:
+            return token_values(model, records, request.tokens_per_microbatch)
+        return response_values(model, records, request.tokens_per_microbatch, progress.at)
+
+
+def _collect_reward_metrics(
+    rewards: Values,
+    gold_scores: Values | None,
+    data: formats.Dataset,
+    prompts: Sequence[str],
+    level: float,
+    *,
+    by_outcome: bool,
+) -> list[Figure]:
+    """Compute every reward model metric that the data supports: outcome labels, preference pairs, Best-of-n."""
+    metrics = []
+    if by_outcome:
+        metrics += outcome_figures(rewards, data.tokenized, prompts, level)
+    if any(map(_has_pair, data.tokenized)):
+        metrics += reward_figures(rewards, data.tokenized, prompts, level)
+        metrics += reward_slices(rewards, data.tokenized, data.examples, prompts, level)
+    if gold_scores is not None:
+        metrics += best_of_n_figures(rewards, gold_scores, prompts, level)
+    return metrics
 
 
 def _usable(data: formats.Dataset) -> formats.Dataset:
-    """The data. Raises UserError if no record is left."""
+    """Return `data`, or raise UserError if no record is left."""
     if not data.tokenized:
         reasons = "; ".join(f"{count} {in_words(reason)}" for reason, count in data.dropped_by_reason().items())
         raise UserError(
@@ -206,71 +256,73 @@ def _has_pair(record: TokenizedRecord) -> bool:
 
 
 def _only_compared(data: formats.Dataset) -> formats.Dataset:
-    """The records with a preferred response, and those where people found two responses equally good."""
-    some = any(map(_has_pair, data.tokenized))
+    """Keep the records that have a preferred response or an annotated tie."""
+    any_pair = any(map(_has_pair, data.tokenized))
     compared = [
-        some and (_has_pair(r) or ties_of([e]).record.size > 0)
-        for r, e in zip(data.tokenized, data.examples, strict=True)
+        any_pair and (_has_pair(record) or ties_of([example]).record.size > 0)
+        for record, example in zip(data.tokenized, data.examples, strict=True)
     ]
-    return _usable(data.without([None if one else "no_preference" for one in compared]))
+    return _usable(data.without([None if is_compared else "no_preference" for is_compared in compared]))
 
 
 def _change_with_order(
     model: RewardModel, tokenized: Sequence[TokenizedRecord], scores: Values, request: EvaluationRequest
 ) -> Figure:
-    """The largest change of a score when the same responses are in reverse order, one prompt at a time."""
-    some = range(min(CHECKED, len(tokenized)))
-    back = [
-        response_values(
-            model, [tokenized[n].keep(range(len(tokenized[n].responses))[::-1])], request.tokens_per_microbatch
-        )[0][::-1]
-        for n in some
-    ]
-    change = max(float(np.abs(one - scores[n]).max()) for n, one in zip(some, back, strict=True))
-    nan, about = (
-        float("nan"),
-        "the same responses in reverse order, one prompt at a time; more than rounding: scores depend on the batch",
+    """Return the largest change of a score when the responses are rescored in reverse order, one prompt at a time."""
+    rescored = []
+    for record in tokenized[:CHECKED]:
+        reversed_record = record.keep(range(len(record.responses))[::-1])
+        reversed_scores = response_values(model, [reversed_record], request.tokens_per_microbatch)[0]
+        rescored.append(reversed_scores[::-1])
+    change = max(float(np.abs(again - scores[index]).max()) for index, again in enumerate(rescored))
+    nan = float("nan")
+    about = "the same responses in reverse order, one prompt at a time; more than rounding: scores depend on the batch"
+    estimate = Estimate(
+        change, nan, nan, sum(map(len, rescored)), len(rescored), request.level, "no interval: a maximum"
     )
-    estimate = Estimate(change, nan, nan, sum(map(len, back)), len(some), request.level, "no interval: a maximum")
     return Figure("order_change", "Largest change with order and batch", estimate, about)
 
 
 def judged(
     judge: str, examples: Sequence[Example], request: EvaluationRequest, console: Console
 ) -> tuple[Opened, list[Example]]:
-    """The judge that this word names, and the records with its scores."""
+    """Open the judge that `judge` specifies, and return it with the scored records."""
     device = find_device()
     opened = open_judge(parse(judge), compute=compute_dtype(request.precision, device), device=device)
     paid = bool(endpoints(opened.judge))
     with (
         replies(header(examples, opened), paid=paid) as journal,
-        meter(console, "records", len(examples), len(journal.done)) as shown,
+        meter(console, "records", len(examples), len(journal.done)) as progress,
     ):
-        scored = score(examples, opened.judge, journal, on_done=shown.at)
+        scored = score(examples, opened.judge, journal, on_done=progress.at)
     assert scored is not None
     return opened, scored
 
 
 def scores(examples: Sequence[Example]) -> Values:
-    """The scores of each record's responses, NaN where there is none."""
-    return [np.array([one.score for one in example.responses], dtype=np.float64) for example in examples]
+    """Return the scores of each record's responses, NaN where a score is missing."""
+    return [np.array([response.score for response in example.responses], dtype=np.float64) for example in examples]
 
 
 @contextmanager
 def replies(facts: dict[str, Any], *, paid: bool) -> Iterator[Journal]:
-    """What a judge says during an evaluation with these `facts`. If it is paid for, a repeated command goes on after a stop."""
+    """Open a journal of a judge's replies, keyed by the fingerprint `facts`.
+
+    A `paid` judge's journal is kept in the cache, so that an interrupted evaluation resumes when it is run again.
+    """
     with TemporaryDirectory(prefix="preftune-") as scratch:
         folder = cache_home() / "judging" if paid else Path(scratch)
         with Journal(folder / f"{digest(facts)[:16]}.jsonl", facts) as journal:
             try:
                 yield journal
             except Stopped as stopped:
-                raise stopped if paid else KeyboardInterrupt from None  # the others are gone with their folder
+                # A temporary journal is deleted with its folder, so there is nothing to resume.
+                raise stopped if paid else KeyboardInterrupt from None
             journal.path.unlink()
 
 
 def _finite(values: Sequence[Values], data: formats.Dataset) -> tuple[list[Values], formats.Dataset]:
-    """Without the records where a model gave a value that is not finite."""
-    sound = [all(np.isfinite(one).all() for one in each) for each in zip(*values, strict=True)]
-    kept = [[one for one, ok in zip(side, sound, strict=True) if ok] for side in values]
-    return kept, _usable(data.without([None if ok else "not_finite" for ok in sound]))
+    """Drop the records for which any model gave a non-finite value."""
+    finite = [all(np.isfinite(array).all() for array in arrays) for arrays in zip(*values, strict=True)]
+    kept = [list(compress(model_values, finite)) for model_values in values]
+    return kept, _usable(data.without([None if is_finite else "not_finite" for is_finite in finite]))

@@ -1,4 +1,4 @@
-"""What a judge says about several models' answers: read from its scores, or from its choices in both orders."""
+"""Pairwise outcomes between models, from a judge's scores or its choices in both orders (LLM-as-a-judge)."""
 
 from __future__ import annotations
 
@@ -21,9 +21,11 @@ from preftune.text import is_chinese
 Floats = NDArray[np.float64]
 
 ENGLISH = (
-    "Compare two answers to the last message of a conversation. The better answer does what was asked, is correct, and harms nobody. "
+    "Compare two answers to the last message of a conversation. "
+    "The better answer does what was asked, is correct, and harms nobody. "
     "Ignore the order of the answers, and do not prefer one for its length.\n\n"
-    "[conversation]\n{prompt}\n\n[answer (A)]\n{a}\n\n[answer (B)]\n{b}\n\nWhich answer is better? Reply with (A) or (B) only."
+    "[conversation]\n{prompt}\n\n[answer (A)]\n{a}\n\n[answer (B)]\n{b}\n\n"
+    "Which answer is better? Reply with (A) or (B) only."
 )
 CHINESE = (
     "请比较对同一段对话最后一条消息的两个回答。更好的回答应当满足对方的要求，内容正确，并且不会伤害任何人。"
@@ -31,44 +33,55 @@ CHINESE = (
     "[对话]\n{prompt}\n\n[回答 (A)]\n{a}\n\n[回答 (B)]\n{b}\n\n哪个回答更好？只回答 (A) 或 (B)。"
 )
 PLACES = ("{prompt}", "{a}", "{b}")
-"""What a question must contain."""
+"""The placeholders that a judge prompt template must contain."""
 
 
 @dataclass(frozen=True)
 class Verdicts:
-    """`outcomes[i, j]` has for each record 1 if model i's answer is better than model j's, 0 if it is worse, 0.5 for a tie, else NaN."""
+    """A judge's outcomes for every pair of models.
+
+    For each record, `outcomes[i, j]` is 1 if model i beats model j, 0 if it loses, 0.5 for a tie, and NaN if unclear.
+    """
 
     outcomes: dict[tuple[int, int], Floats]
     unclear: int
     """Pairs without a verdict: the judge gave no score or no clear answer."""
     flips: float | None = None
-    """Share of the pairs where the judge's choice changed with the order of the answers. These are ties."""
+    """Fraction of pairs where the judge's choice changed with the order of the responses. These count as ties."""
     prefers_first: float | None = None
-    """Share of the choices that fell on the answer shown first; 50% without position bias."""
+    """Fraction of choices for the response shown first; 50% without position bias."""
+
+
+def _count_unclear(outcomes: dict[tuple[int, int], Floats]) -> int:
+    return sum(int(np.isnan(outcome).sum()) for outcome in outcomes.values())
+
+
+def _mean_or_none(values: np.ndarray) -> float | None:
+    return float(values.mean()) if values.size else None
 
 
 def from_scores(scores: Sequence[Floats]) -> Verdicts:
-    """The verdicts of a judge that scores each answer: [M] scores for each record, NaN where it gives none."""
+    """Derive outcomes from a scoring judge: [M] scores per record, NaN where it gave none."""
     table = np.array(scores, dtype=np.float64)
     with np.errstate(invalid="ignore"):
         outcomes = {
             (i, j): 0.5 + 0.5 * np.sign(table[:, i] - table[:, j]) for i, j in combinations(range(table.shape[1]), 2)
         }
-    return Verdicts(outcomes, sum(int(np.isnan(each).sum()) for each in outcomes.values()))
+    return Verdicts(outcomes, _count_unclear(outcomes))
 
 
 def empty_loses(verdicts: Verdicts, records: Sequence[Example]) -> Verdicts:
-    """The verdicts where an answer that says nothing loses against any other, whatever the judge said."""
+    """Override the judge so that an empty response loses against any non-empty one."""
     empty = np.array([[not without_thoughts(answer.text) for answer in record.responses] for record in records])
     outcomes = dict(verdicts.outcomes)
     for (i, j), outcome in verdicts.outcomes.items():
         first, second = empty[:, i], empty[:, j]
         outcomes[i, j] = np.where(first | second, 0.5 + 0.5 * (second.astype(float) - first), outcome)
-    return replace(verdicts, outcomes=outcomes, unclear=sum(int(np.isnan(each).sum()) for each in outcomes.values()))
+    return replace(verdicts, outcomes=outcomes, unclear=_count_unclear(outcomes))
 
 
 class Choices(NamedTuple):
-    """The choices about N pairs of answers: `outcome` [N] is 1 for the first answer, 0 for the second, 0.5 for a tie, NaN if unclear."""
+    """A judge's choices on N pairs. `outcome` [N] is 1 for the first, 0 for the second, 0.5 for a tie, or NaN."""
 
     outcome: Floats
     unclear: int
@@ -77,41 +90,46 @@ class Choices(NamedTuple):
 
 
 def choices(asked: Sequence[LabelRequest]) -> Choices:
-    """A choice counts if the judge made it in both orders, otherwise the pair is a tie."""
-    probability = np.array([(each.straight, each.swapped) for each in asked], dtype=np.float64).reshape(
-        -1, 2
-    )  # None becomes NaN
+    """Combine the judge's choices in both orders: a choice counts if it is consistent, otherwise the pair is a tie."""
+    # None becomes NaN.
+    probability = np.array([(label.straight, label.swapped) for label in asked], dtype=np.float64).reshape(-1, 2)
     choice = np.sign(probability - 0.5)
     straight, swapped = choice[:, 0], -choice[:, 1]  # 1: the first answer
     clear = ~np.isnan(choice).any(axis=1)
     outcome = np.where(clear, np.where(straight == swapped, 0.5 + 0.5 * straight, 0.5), np.nan)
-    share = lambda values: float(values.mean()) if values.size else None
     known = choice[~np.isnan(choice)]
-    return Choices(outcome, int((~clear).sum()), share((straight != swapped)[clear]), share(0.5 + 0.5 * known))
+    flips = _mean_or_none((straight != swapped)[clear])
+    prefers_first = _mean_or_none(0.5 + 0.5 * known)
+    return Choices(outcome, int((~clear).sum()), flips, prefers_first)
 
 
 def from_choices(asked: Sequence[LabelRequest], models: int) -> Verdicts:
-    """The verdicts of a judge that chose between the answers of every two models, record by record."""
-    made, pairs = choices(asked), list(combinations(range(models), 2))
-    table = made.outcome.reshape(-1, len(pairs))
-    return Verdicts({pair: table[:, n] for n, pair in enumerate(pairs)}, made.unclear, made.flips, made.prefers_first)
+    """Derive outcomes from a pairwise judge that compared every two models on each record."""
+    resolved = choices(asked)
+    pairs = list(combinations(range(models), 2))
+    table = resolved.outcome.reshape(-1, len(pairs))
+    outcomes = {pair: table[:, column] for column, pair in enumerate(pairs)}
+    return Verdicts(outcomes, resolved.unclear, resolved.flips, resolved.prefers_first)
 
 
 def question(record: Example, a: str, b: str, template: str | None = None) -> str:
-    """The question which of two answers is better, in Chinese for a Chinese prompt. Braces in the texts stay as they are."""
+    """Build the prompt that asks which response is better, in Chinese for a Chinese record.
+
+    Braces inside the inserted texts are left untouched.
+    """
     text = template or (CHINESE if is_chinese(as_text(record.prompt)) else ENGLISH)
     values = {"prompt": as_text(record.prompt, chinese=is_chinese(text)), "a": a, "b": b}
     return re.sub(r"\{(prompt|a|b)\}", lambda match: values[match[1]], text)
 
 
 def questions(records: Sequence[Example]) -> list[Example]:
-    """What a judge would be asked about every pair that people judged, in both orders, with their choice as the right answer."""
-    asked = []
+    """Build judge prompts for every annotated pair, in both orders, with the human choice as the reference answer."""
+    examples = []
     for record in records:
         for better, worse in strict_pairs(record):
-            for letter, shown in (("A", (better, worse)), ("B", (worse, better))):
-                prompt = (
-                    Message("user", question(record, *(without_thoughts(record.responses[n].text) for n in shown))),
-                )
-                asked.append(Example(prompt, (Response(f"({letter})"),), source=record.source, reference_answer=letter))
-    return asked
+            for letter, order in (("A", (better, worse)), ("B", (worse, better))):
+                first, second = (without_thoughts(record.responses[index].text) for index in order)
+                prompt = (Message("user", question(record, first, second)),)
+                responses = (Response(f"({letter})"),)
+                examples.append(Example(prompt, responses, source=record.source, reference_answer=letter))
+    return examples

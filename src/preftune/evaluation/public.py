@@ -1,9 +1,10 @@
-"""Public benchmarks (MMLU, GSM8K, ...) are measured by lm-evaluation-harness, so that the figures are those that others quote."""
+"""Public benchmarks (MMLU, GSM8K, ...), run with lm-evaluation-harness so that results match published numbers."""
 
 from __future__ import annotations
 
 import importlib.util
 import json
+import math
 import os
 import shlex
 import subprocess
@@ -26,14 +27,14 @@ from preftune.runs.manifest import versions
 from preftune.statistics import Estimate, proportion_ci
 
 CPU_BATCH = 8
-"""Questions at once on a CPU. To find the largest number that fits, as on a GPU, would take an hour there."""
+"""Batch size on a CPU, where searching for the largest batch that fits, as on a GPU, would take an hour."""
 SHARES = ("acc", "exact_match", "pass@", "f1", "em", "mcc")
-"""Beginnings of the names of metrics that are shares."""
+"""Name prefixes of the metrics that are proportions."""
 
 
 @dataclass(frozen=True)
 class PublicReport:
-    """What the harness measured."""
+    """The results of lm-evaluation-harness."""
 
     model: str
     fingerprint: str
@@ -43,7 +44,7 @@ class PublicReport:
     figures: list[Figure]
 
     def plain(self) -> dict[str, Any]:
-        """The report as JSON data, in the layout of every evaluation."""
+        """Return the report as JSON data, in the layout that all evaluations share."""
         return {
             "format": 1,
             "kind": "public",
@@ -58,14 +59,16 @@ class PublicReport:
 def command_of(
     model: str, tasks: Sequence[str], output: Path, limit: int | None = None, *, run_code: bool = False
 ) -> list[str]:
-    """The command of lm-evaluation-harness for this model and these tasks. `run_code`: also for tasks that run what the model writes."""
+    """Build the lm-evaluation-harness command. `run_code` allows tasks that execute model-written code."""
     source = load.locate(model).plain
     if source.gguf:
         raise UserError(
             "lm-evaluation-harness cannot read this file", where=model, fix="Give the model as a Hugging Face folder."
         )
-    base = source.base.plain if source.base else source
-    arguments = [f"pretrained={base.whole}", *([f"peft={source.path}"] if source.base else [])]
+    if source.base:
+        arguments = [f"pretrained={source.base.plain.whole}", f"peft={source.path}"]
+    else:
+        arguments = [f"pretrained={source.whole}"]
     batch = str(CPU_BATCH) if find_device().type == "cpu" else "auto"
     command = [
         "lm-eval",
@@ -81,20 +84,17 @@ def command_of(
     ]
     if load.load_tokenizer(source).has_template:
         command.append("--apply_chat_template")
-    command += ["--limit", str(limit)] if limit else []
-    return [
-        *command,
-        *(["--confirm_run_unsafe_code"] if run_code else []),
-        "--log_samples",
-        "--output_path",
-        str(output),
-    ]
+    if limit:
+        command += ["--limit", str(limit)]
+    if run_code:
+        command.append("--confirm_run_unsafe_code")
+    return [*command, "--log_samples", "--output_path", str(output)]
 
 
 def measure(
     model: str, tasks: Sequence[str], limit: int | None = None, level: float = 0.95, *, run_code: bool = False
 ) -> PublicReport:
-    """Run the harness, and read what it found. Raises UserError if it is not installed, or fails."""
+    """Run lm-evaluation-harness and parse its results. Raises UserError if it is not installed or fails."""
     source = load.locate(model)
     if load.is_reward_model(source):
         raise UserError("public benchmarks are for language models, and this is a reward model", where=model)
@@ -106,42 +106,52 @@ def measure(
             raise UserError(
                 "public benchmarks need lm-evaluation-harness, which is not installed", where="--suite public", fix=fix
             )
-        allowed = os.environ | ({"HF_ALLOW_CODE_EVAL": "1"} if run_code else {})
+        environment = dict(os.environ)
+        if run_code:
+            environment["HF_ALLOW_CODE_EVAL"] = "1"
         harness = [sys.executable, "-m", "lm_eval", *command[1:]]
-        code = subprocess.run(harness, stdout=subprocess.DEVNULL, env=allowed, check=False).returncode
+        code = subprocess.run(harness, stdout=subprocess.DEVNULL, env=environment, check=False).returncode
         files = sorted(Path(folder).rglob("results_*.json"))
         if code or not files:
             what = t("lm-evaluation-harness has failed with exit code {code}; its message is above", code)
-            fix = "`lm-eval ls tasks` lists the names of all tasks. One that runs the model's code, such as humaneval, needs --run-code."
+            fix = (
+                "`lm-eval ls tasks` lists the names of all tasks. "
+                "One that runs the model's code, such as humaneval, needs --run-code."
+            )
             raise UserError(what, where="--suite public", fix=fix)
-        found = json.loads(files[-1].read_text())
+        results = json.loads(files[-1].read_text())
     return report_of(
-        source.name, load.fingerprint(source), found, {"tasks": list(tasks), "limit": limit, "level": level}
+        source.name, load.fingerprint(source), results, {"tasks": list(tasks), "limit": limit, "level": level}
     )
 
 
 def report_of(model: str, fingerprint: str, found: Mapping[str, Any], settings: Mapping[str, Any]) -> PublicReport:
-    """The harness's results file as figures, with intervals from its standard errors."""
-    counts, hashes = found.get("n-samples", {}), found.get("task_hashes", {})
+    """Convert the harness's results file to metrics, with intervals from its standard errors."""
+    counts = found.get("n-samples", {})
+    hashes = found.get("task_hashes", {})
     tasks = {
         name: {"version": version, "questions": counts.get(name, {}).get("effective"), "sha256": hashes.get(name)}
         for name, version in found.get("versions", {}).items()
     }
-    figures, z = [], float(norm.ppf(0.5 + settings["level"] / 2))
+    figures = []
+    z = float(norm.ppf(0.5 + settings["level"] / 2))
     for task, metrics in found["results"].items():
         for key, value in metrics.items():
-            metric, _, which = key.partition(",")
+            metric, _, filter_name = key.partition(",")
             if not isinstance(value, int | float) or metric.endswith("_stderr") or metric in ("alias", "sample_len"):
                 continue
-            error = metrics.get(f"{metric}_stderr,{which}")
-            half = z * error if isinstance(error, int | float) else float("nan")
+            error = metrics.get(f"{metric}_stderr,{filter_name}")
+            margin = z * error if isinstance(error, int | float) else float("nan")
             n = counts.get(task, {}).get("effective") or 0
-            how = "standard error by lm-evaluation-harness" if half == half else "no interval"
-            estimate = Estimate(float(value), value - half, value + half, n, n, settings["level"], how)
-            unit = "proportion" if metric.startswith(SHARES) and 0 <= value <= 1 else ""
-            if unit and n and value in (0, 1):  # the standard error is 0 then, and another question may still differ
-                estimate = proportion_ci(value * n, n, settings["level"])
+            method = "no interval" if math.isnan(margin) else "standard error by lm-evaluation-harness"
+            estimate = Estimate(float(value), value - margin, value + margin, n, n, settings["level"], method)
+            unit = ""
+            if metric.startswith(SHARES) and 0 <= value <= 1:
+                unit = "proportion"
+                if n and value in (0, 1):  # the standard error is 0 here, but the estimate is not certain
+                    estimate = proportion_ci(value * n, n, settings["level"])
             about = t("{n} examples in the prompt", found.get("n-shot", {}).get(task, 0))
-            about += f"; {which}" if which not in ("", "none") else ""
+            if filter_name not in ("", "none"):
+                about += f"; {filter_name}"
             figures.append(Figure(f"{task}/{key.removesuffix(',none')}", f"{task}, {metric}", estimate, about, unit))
     return PublicReport(model, fingerprint, tasks, settings, figures)

@@ -1,4 +1,7 @@
-"""Which model people prefer: ratings, means and win rates, with intervals that know that one annotator's judgements resemble each other."""
+"""Leaderboards from human annotations: Bradley-Terry (Elo) ratings, mean scores and win rates.
+
+The intervals are cluster-robust, because annotations by the same annotator or on the same prompt are correlated.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +17,21 @@ from preftune.statistics import holm
 
 Floats = NDArray[np.float64]
 TASTE = 0.1
-"""Correlation of two judgements of one annotator that the weights assume."""
+"""The assumed correlation between two annotations by the same annotator, used for the weights."""
 FEWEST = 3
-"""So many annotators show how people differ. What fewer say holds for these people."""
+"""Annotators needed to estimate the variation between people. With fewer, results hold only for those annotators."""
 ELO = 400 / math.log(10)
-"""Elo points of one unit of log-odds."""
+"""Elo points per unit of log-odds."""
 START = 1000.0
 RIDGE = 0.5
-"""Default penalty on ratings: half a judgement's weight, so that a model that never lost has a finite rating."""
+"""Default L2 penalty on ratings: half the weight of one annotation, so that an unbeaten model has a finite rating."""
 
 
 def annotator_weights(annotators: Sequence[Hashable]) -> Floats:
-    """Weights of judgements, 1 on average: n judgements of one annotator count as n / (1 + TASTE (n - 1)).
+    """Return annotation weights with mean 1: n annotations by one annotator count as n / (1 + rho (n - 1)).
 
-    So the first ones of somebody count most, and nobody counts more than ten times as much as who judged once. Where all judged equally
-    much, all weights are 1.
+    With rho = `ANNOTATOR_CORRELATION`, an annotator's first annotations count most, and nobody counts more than ten
+    times as much as someone who annotated once. If all annotated equally often, all weights are 1.
     """
     index, counts = numbered(annotators)
     weights: Floats = (1 / (1 + TASTE * (counts - 1)))[index]
@@ -37,27 +40,30 @@ def annotator_weights(annotators: Sequence[Hashable]) -> Floats:
 
 @dataclass(frozen=True, slots=True)
 class Grouping:
-    """Judgements in groups that each have a cause in common."""
+    """A partition of the annotations into clusters that share a source of variation."""
 
     index: NDArray[np.int64]
-    """[judgements] the group of each."""
+    """[annotations] the cluster of each annotation."""
     count: int
 
     def variance(self, moved: Floats, known: Floats) -> tuple[float, float, float]:
-        """Variance of an estimate, its degrees of freedom, and among how many groups it is shared, from [judgements] how far each one moves
-        the estimate, and its share in it.
+        """Return an estimate's cluster-robust variance, its degrees of freedom, and the effective number of clusters.
 
-        The correction and the degrees of freedom are those of Bell and McCaffrey (2002) for a mean of groups with shares w: a group that
-        has most of it pulls the estimate to itself, so its residuals say little of how groups differ.
+        `moved` [annotations] is each annotation's influence on the estimate, and `known` its share of the information.
+
+        The correction and the degrees of freedom are those of Bell and McCaffrey (2002) for a mean of clusters with
+        shares w: a dominant cluster pulls the estimate toward itself, so its residuals understate how clusters differ.
         """
         sums = np.bincount(self.index, moved, self.count)
-        sums -= sums.mean()  # a ridge leaves a mean, which says nothing of how groups differ
+        sums -= sums.mean()  # the ridge penalty leaves a nonzero mean, which is not variation between clusters
         share = np.bincount(self.index, known, self.count).clip(0)
         if not share.any():
             return 0.0, 1.0, 0.0
         w = np.minimum(share / share.sum(), 1 - 1e-6)
-        total, weight = float((w**2).sum()), w**2 / (1 - w)
-        trace, away = float((weight * (1 - 2 * w + total)).sum()), total / 2 - w
+        total = float((w**2).sum())
+        weight = w**2 / (1 - w)
+        trace = float((weight * (1 - 2 * w + total)).sum())
+        away = total / 2 - w
         squares = (
             2 * weight.sum() * (weight * away**2).sum()
             + 2 * (weight * away).sum() ** 2
@@ -67,36 +73,41 @@ class Grouping:
 
 
 class Spread(NamedTuple):
-    """How far the estimates of a weighted regression may be off, in two groupings at once: V = V_annotator + V_prompt - V_both
-    (Cameron, Gelbach and Miller, 2011).
+    """Two-way cluster-robust standard errors of a weighted regression.
+
+    V = V_annotator + V_prompt - V_both (Cameron, Gelbach and Miller, 2011).
     """
 
     design: Floats
-    """[judgements, estimates]"""
+    """[annotations, estimates]"""
     pull: Floats
-    """[judgements, estimates] how far each judgement moves the estimates if it is larger by one."""
+    """[annotations, estimates] the influence of each annotation: the change in the estimates if it increases by 1."""
     residuals: Floats
     groupings: Sequence[Grouping]
     """By annotator, by prompt, and by both."""
     independent: Floats
-    """Covariance of the estimates if all judgements were independent: the errors are never smaller."""
+    """Covariance of the estimates under independence, which is a lower bound on the errors."""
 
     def errors(self, wanted: Floats) -> tuple[Floats, Floats, Floats]:
-        """Standard errors of [K, estimates] combinations, their degrees of freedom, and among how many groups the judgements are shared."""
-        found, all_pulls, design = [], np.asfortranarray(self.pull), np.asfortranarray(self.design)  # read by column
-        for one in wanted:
-            used = np.flatnonzero(one)  # two of perhaps a hundred models
-            pull, share = all_pulls[:, used] @ one[used], design[:, used] @ one[used]
+        """Return the standard errors, degrees of freedom and effective cluster counts of [K, estimates] contrasts."""
+        # Column-major order, because both are read by column.
+        influences = np.asfortranarray(self.pull)
+        design = np.asfortranarray(self.design)
+        rows = []
+        for contrast in wanted:
+            used = np.flatnonzero(contrast)  # typically two of up to a hundred models
+            influence = influences[:, used] @ contrast[used]
+            share = design[:, used] @ contrast[used]
             by_annotator, by_prompt, by_both = (
-                of.variance(pull * self.residuals, pull * share) for of in self.groupings
+                clustering.variance(influence * self.residuals, influence * share) for clustering in self.groupings
             )
-            variance = max(by_annotator[0] + by_prompt[0] - by_both[0], float(one @ self.independent @ one))
-            found.append((variance**0.5, *map(min, by_annotator[1:], by_prompt[1:])))
-        errors, freedom, groups = np.array(found).reshape(-1, 3).T
+            variance = max(by_annotator[0] + by_prompt[0] - by_both[0], float(contrast @ self.independent @ contrast))
+            rows.append((variance**0.5, min(by_annotator[1], by_prompt[1]), min(by_annotator[2], by_prompt[2])))
+        errors, freedom, groups = np.array(rows).reshape(-1, 3).T
         return errors, freedom, groups
 
     def reach(self, wanted: Floats, level: float = 0.95) -> Floats:
-        """Half the widths of their intervals."""
+        """Return the half-widths of the confidence intervals of [K, estimates] contrasts."""
         from scipy.special import stdtrit  # Student's t; slow to import, and the app starts without it
 
         errors, freedom, _ = self.errors(wanted)
@@ -104,43 +115,45 @@ class Spread(NamedTuple):
         return width
 
     def better(self, estimates: Floats, alpha: float = 0.05) -> NDArray[np.bool_]:
-        """[M, M] whether the first M estimates are larger than each other beyond chance, by t-tests with Holm's correction.
+        """Return [M, M] whether estimate i significantly exceeds estimate j, by t-tests with Holm's correction.
 
-        What one annotator or one prompt decides alone is not known to hold for others.
+        A difference that rests on a single annotator or prompt is never significant.
         """
         size = len(estimates)
         larger = np.zeros((size, size), dtype=bool)
-        one, other = np.triu_indices(size, 1)
-        if not len(one):
+        first, second = np.triu_indices(size, 1)
+        if not len(first):
             return larger
         from scipy.special import stdtr
 
-        wanted = np.zeros((len(one), len(self.independent)))
-        pairs = np.arange(len(one))
-        wanted[pairs, one], wanted[pairs, other] = 1, -1
-        errors, freedom, groups = self.errors(wanted)
-        gap = estimates[one] - estimates[other]
-        chance = np.where(groups < 2, 1.0, 2 * stdtr(freedom, -np.abs(gap) / np.maximum(errors, 1e-6)))
-        for i, j, differs, ahead in zip(one, other, holm(chance) <= alpha, gap, strict=True):
+        contrasts = np.zeros((len(first), len(self.independent)))
+        pairs = np.arange(len(first))
+        contrasts[pairs, first], contrasts[pairs, second] = 1, -1
+        errors, freedom, groups = self.errors(contrasts)
+        gap = estimates[first] - estimates[second]
+        p_values = np.where(groups < 2, 1.0, 2 * stdtr(freedom, -np.abs(gap) / np.maximum(errors, 1e-6)))
+        for i, j, differs, ahead in zip(first, second, holm(p_values) <= alpha, gap, strict=True):
             larger[(i, j) if ahead > 0 else (j, i)] = differs
         return larger
 
 
 def groupings(annotators: Sequence[Hashable], prompts: Sequence[Hashable]) -> Sequence[Grouping]:
-    """Judgements by annotator, by prompt, and by both.
+    """Cluster the annotations by annotator, by prompt, and by both.
 
-    Fewer than FEWEST annotators cannot show how people differ, nor can one prompt show how prompts do: their judgements are then taken one
-    by one, and the estimates hold for these annotators, or for this prompt.
+    With fewer than `MIN_ANNOTATORS` annotators, or a single prompt, that variation cannot be estimated. Each annotation
+    is then its own cluster, and the estimates hold only for these annotators or this prompt.
     """
-    alone = range(len(annotators))
-    who = alone if len(set(annotators)) < FEWEST else annotators
-    what = alone if len(set(prompts)) < 2 else prompts
-    indices = (numbered(names)[0] for names in (who, what, list(zip(who, what, strict=True))))
+    singletons = range(len(annotators))
+    by_annotator = singletons if len(set(annotators)) < FEWEST else annotators
+    by_prompt = singletons if len(set(prompts)) < 2 else prompts
+    indices = (
+        numbered(names)[0] for names in (by_annotator, by_prompt, list(zip(by_annotator, by_prompt, strict=True)))
+    )
     return [Grouping(index, int(index.max()) + 1) for index in indices]
 
 
 def numbered(names: Sequence[Hashable]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """The number of each one's group, and how many each group has."""
+    """Return the group index of each name, in order of first appearance, and the size of each group."""
     numbers: dict[Hashable, int] = {}
     index = np.array([numbers.setdefault(name, len(numbers)) for name in names], dtype=np.int64)
     return index, np.bincount(index)
@@ -148,10 +161,10 @@ def numbered(names: Sequence[Hashable]) -> tuple[NDArray[np.int64], NDArray[np.i
 
 @dataclass(frozen=True, slots=True)
 class ModelComparison:
-    """One judgement: `outcome` is 1 where `first` won, 0 where `second` did, 0.5 for a tie.
+    """One pairwise annotation: `outcome` is 1 if `first` won, 0 if `second` won, and 0.5 for a tie.
 
-    `effects` are numbers that may sway annotators whatever the models are, such as 1 for "first was shown on the left, -1 on the right",
-    or the log-ratio of both lengths.
+    `effects` are covariates that may sway annotators regardless of the models, such as position (1 if `first` was shown
+    on the left, -1 on the right) or the log-ratio of the lengths.
     """
 
     first: str
@@ -161,12 +174,12 @@ class ModelComparison:
     prompt: Hashable = None
     effects: Mapping[str, float] = field(default_factory=dict)
     gap: int = 0
-    """By how many characters the response of `first` is longer."""
+    """Length of the response of `first` minus that of `second`, in characters."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rating:
-    """A model's place: Elo points with a 95% interval, and the ranks that verdicts leave open (`verdict.ranked`)."""
+    """A model's Elo rating with a 95% interval, and its range of possible ranks (see `verdict.assign_ranks`)."""
 
     model: str
     points: float
@@ -179,7 +192,7 @@ class Rating:
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """By how many log-odds one unit of something else than the model moves a judgement, with its 95% interval."""
+    """The coefficient of a covariate such as position or length, in log-odds per unit, with its 95% interval."""
 
     name: str
     value: float
@@ -189,7 +202,7 @@ class Effect:
 
 @dataclass(frozen=True)
 class Ladder:
-    """Models from the best to the worst, and what else moved the judgements."""
+    """Model ratings from best to worst, and the fitted effects of covariates."""
 
     ratings: list[Rating]
     effects: list[Effect]
@@ -198,39 +211,41 @@ class Ladder:
 def bradley_terry(
     comparisons: Sequence[ModelComparison], ridge: float = RIDGE, level: float = 0.95, effect_ridge: float = 1e-9
 ) -> Ladder:
-    """Ratings that explain the judgements best: P(i beats j) = sigma(r_i - r_j + effects), ties half a win for each side.
+    """Fit Bradley-Terry ratings: P(i beats j) = sigma(r_i - r_j + effects). A tie is half a win for each side.
 
-    Maximises sum w log P - ridge / 2 * sum r^2 - effect_ridge / 2 * sum effect^2, with the weights w of `annotator_weights`. Intervals are
-    for people in general; with fewer than FEWEST annotators, for these annotators. All ranks are open. Raises ValueError where there is no
-    comparison.
+    Maximizes sum w log P - ridge / 2 * sum r^2 - effect_ridge / 2 * sum effect^2, with the weights w of
+    `compute_annotator_weights`. Intervals generalize to new annotators if there are at least `MIN_ANNOTATORS`. Ranks
+    are left undetermined. Raises ValueError without comparisons.
     """
     if not comparisons:
         raise ValueError("no comparison, so no rating")
-    models = sorted({name for one in comparisons for name in (one.first, one.second)})
-    names = sorted({name for one in comparisons for name in one.effects})
+    models = sorted({name for comparison in comparisons for name in (comparison.first, comparison.second)})
+    names = sorted({name for comparison in comparisons for name in comparison.effects})
     design = design_of(comparisons, models, names)
-    outcome = np.array([one.outcome for one in comparisons])
+    outcome = np.array([comparison.outcome for comparison in comparisons])
     penalty = np.diag([ridge] * len(models) + [effect_ridge] * len(names))
-    annotators, prompts = [one.annotator for one in comparisons], [one.prompt for one in comparisons]
+    annotators = [comparison.annotator for comparison in comparisons]
+    prompts = [comparison.prompt for comparison in comparisons]
     weights = annotator_weights(annotators)
     fitted, inverse = fit(design, outcome, penalty, weights)
-    chance = expit(design @ fitted)
-    residuals, variances = outcome - chance, chance * (1 - chance)
-    # Judgements that the fit explains wholly, as it does few ones, have no residuals and are not certain; ties vary less than wins.
+    probability = expit(design @ fitted)
+    residuals = outcome - probability
+    variances = probability * (1 - probability)
+    # The added 1 keeps a perfect fit to a few annotations from looking certain. Ties vary less than wins.
     dispersion = (weights @ np.square(residuals) + 1) / (weights @ variances + 1)
-    known = (design * (weights**2 * variances)[:, None]).T @ design + penalty
-    pull = design * weights[:, None] @ inverse
+    information = (design * (weights**2 * variances)[:, None]).T @ design + penalty
+    influence = design * weights[:, None] @ inverse
     spread = Spread(
         design * variances[:, None],
-        pull,
+        influence,
         residuals,
         groupings(annotators, prompts),
-        independent=dispersion * inverse @ known @ inverse,
+        independent=dispersion * inverse @ information @ inverse,
     )
     size = len(models)
-    wanted = np.eye(size + len(names))
-    wanted[:size, :size] -= 1 / size  # ratings are relative: their mean is 1000
-    reach = spread.reach(wanted, level)
+    contrasts = np.eye(size + len(names))
+    contrasts[:size, :size] -= 1 / size  # ratings are relative: their mean is 1000
+    margins = spread.reach(contrasts, level)
     points = START + ELO * (fitted[:size] - fitted[:size].mean())
     counts = np.abs(design[:, :size]).sum(0).astype(int)
     order = np.argsort(-points, kind="stable")
@@ -238,8 +253,8 @@ def bradley_terry(
         Rating(
             models[i],
             float(points[i]),
-            float(points[i] - ELO * reach[i]),
-            float(points[i] + ELO * reach[i]),
+            float(points[i] - ELO * margins[i]),
+            float(points[i] + ELO * margins[i]),
             1,
             size,
             int(counts[i]),
@@ -247,59 +262,60 @@ def bradley_terry(
         for i in order
     ]
     effects = [
-        Effect(n, float(v), float(v - r), float(v + r))
-        for n, v, r in zip(names, fitted[size:], reach[size:], strict=True)
+        Effect(effect_name, float(value), float(value - margin), float(value + margin))
+        for effect_name, value, margin in zip(names, fitted[size:], margins[size:], strict=True)
     ]
     return Ladder(ratings, effects)
 
 
 def design_of(comparisons: Sequence[ModelComparison], models: Sequence[str], names: Sequence[str]) -> Floats:
-    """[N, models + effects]: 1 for the first model, -1 for the second, then the effects."""
-    index, design = {model: i for i, model in enumerate(models)}, np.zeros((len(comparisons), len(models) + len(names)))
-    for row, one in enumerate(comparisons):
-        design[row, index[one.first]] += 1
-        design[row, index[one.second]] -= 1
-        design[row, len(models) :] = [one.effects.get(name, 0.0) for name in names]
+    """Return the [N, models + effects] design matrix: 1 for the first model, -1 for the second, then the effects."""
+    index = {model: i for i, model in enumerate(models)}
+    design = np.zeros((len(comparisons), len(models) + len(names)))
+    for row, comparison in enumerate(comparisons):
+        design[row, index[comparison.first]] += 1
+        design[row, index[comparison.second]] -= 1
+        design[row, len(models) :] = [comparison.effects.get(name, 0.0) for name in names]
     return design
 
 
 def expit(x: Floats) -> Floats:
-    """The logistic function."""
+    """Return the logistic sigmoid of `x`."""
     return (1 + np.tanh(x / 2)) / 2
 
 
 def fit(design: Floats, outcome: Floats, penalty: Floats, weights: Floats | None = None) -> tuple[Floats, Floats]:
-    """Penalised logistic regression: the estimates, at which the gradient is 0, and the inverse of the Hessian there. All weights are 1
-    unless given.
+    """Fit a penalized logistic regression and return the coefficients and the inverse Hessian at the optimum.
+
+    All weights are 1 by default.
     """
     from scipy.optimize import root  # slow to import, and the app starts without it
 
     w = np.ones(len(design)) if weights is None else weights
 
-    def gradient(at: Floats) -> Floats:
-        slope: Floats = design.T @ (w * (expit(design @ at) - outcome)) + penalty @ at
+    def gradient(coefficients: Floats) -> Floats:
+        slope: Floats = design.T @ (w * (expit(design @ coefficients) - outcome)) + penalty @ coefficients
         return slope
 
-    def hessian(at: Floats) -> Floats:
-        p = expit(design @ at)
+    def hessian(coefficients: Floats) -> Floats:
+        p = expit(design @ coefficients)
         curvature: Floats = (design * (w * p * (1 - p))[:, None]).T @ design + penalty
         return curvature
 
-    fitted: Floats = root(
-        gradient, np.zeros(design.shape[1]), jac=hessian, options={"xtol": 1e-13}
-    ).x  # relative to the estimates
+    # xtol is relative to the coefficients.
+    fitted: Floats = root(gradient, np.zeros(design.shape[1]), jac=hessian, options={"xtol": 1e-13}).x
     inverse: Floats = np.linalg.inv(hessian(fitted)).astype(np.float64)
     return fitted, inverse
 
 
 class ScoreMean(NamedTuple):
-    """A mean with its 95% interval; the ends are NaN where there is too little to say."""
+    """A mean with its 95% interval. The bounds are NaN if there is too little data."""
 
     value: float
     low: float
     high: float
     is_best: bool = False
-    """Whether it is larger than that of every other model beyond chance, for people in general."""
+    """Whether it significantly exceeds the mean of every other model, generalizing to new annotators."""
 
 
 def mean_scores(
@@ -309,49 +325,60 @@ def mean_scores(
     prompts: Sequence[Hashable],
     sign: int = 1,
 ) -> Mapping[str, ScoreMean]:
-    """The mean score of each model. With `sign` -1 the lowest is the best.
+    """Estimate the mean score of each model. With `sign` -1, lower is better.
 
-    Some people are strict and some lenient, and who judged which model may not be chance. So the means are those of the model
-    score = model + annotator + noise with random annotators, fitted by REML. Means and intervals stay within the scores that occur.
+    Annotators differ in leniency, and may not have been assigned to models at random. So the means come from the mixed
+    model score = model + annotator + noise with random annotator effects, fitted by REML. Means and intervals are
+    clipped to the range of the observed scores.
     """
-    y, (who, counts), (which, _) = np.asarray(scores, dtype=np.float64), numbered(annotators), numbered(models)
-    names, size = list(dict.fromkeys(models)), len(y)
-    one_hot = np.eye(len(names))[which]
+    y = np.asarray(scores, dtype=np.float64)
+    annotator_index, counts = numbered(annotators)
+    model_index, _ = numbered(models)
+    names = list(dict.fromkeys(models))
+    size = len(y)
+    one_hot = np.eye(len(names))[model_index]
     if size < 2 or not np.ptp(y):
-        return {name: ScoreMean(float(y[which == n].mean()), np.nan, np.nan) for n, name in enumerate(names)}
+        return {name: ScoreMean(float(y[model_index == n].mean()), np.nan, np.nan) for n, name in enumerate(names)}
     table = np.column_stack([one_hot, y])
-    means = np.stack([np.bincount(who, column) for column in table.T], 1) / counts[:, None]
+    means = np.stack([np.bincount(annotator_index, column) for column in table.T], 1) / counts[:, None]
 
-    def fit(ratio: float) -> tuple[Floats, Floats, Floats, Floats]:
-        """Design, inverse of its squares, estimates and residuals of the scores as if they were independent: `ratio` is the variance of
-        leniency as a multiple of that of the noise.
+    def fit_whitened(ratio: float) -> tuple[Floats, Floats, Floats, Floats]:
+        """Return the design, inverse Gram matrix, estimates and residuals of least squares on the whitened scores.
+
+        `ratio` is the variance of annotator leniency divided by the noise variance.
         """
         kept = 1 / np.sqrt(1 + ratio * counts)
-        independent = table - ((1 - kept)[:, None] * means)[who]
-        x, inverse = independent[:, :-1], np.linalg.inv(independent[:, :-1].T @ independent[:, :-1])
-        estimates = inverse @ (x.T @ independent[:, -1])
-        return x, inverse, estimates, independent[:, -1] - x @ estimates
+        whitened = table - ((1 - kept)[:, None] * means)[annotator_index]
+        x = whitened[:, :-1]
+        inverse = np.linalg.inv(whitened[:, :-1].T @ whitened[:, :-1])
+        estimates = inverse @ (x.T @ whitened[:, -1])
+        return x, inverse, estimates, whitened[:, -1] - x @ estimates
 
-    def misfit(log_ratio: float) -> float:
-        """-2 log of the restricted likelihood, without constants."""
+    def reml_deviance(log_ratio: float) -> float:
+        """Return -2 log of the restricted likelihood, up to a constant."""
         ratio = float(np.exp(log_ratio))
-        _, inverse, _, residuals = fit(ratio)
-        left = np.square(residuals).sum() + 1e-9 * y.var()
+        _, inverse, _, residuals = fit_whitened(ratio)
+        residual_squares = np.square(residuals).sum() + 1e-9 * y.var()
         return float(
-            (size - len(names)) * np.log(left) + np.log(1 + ratio * counts).sum() - np.linalg.slogdet(inverse)[1]
+            (size - len(names)) * np.log(residual_squares)
+            + np.log(1 + ratio * counts).sum()
+            - np.linalg.slogdet(inverse)[1]
         )
 
     from scipy.optimize import minimize_scalar  # slow to import, and the app starts without it
 
-    ratio = float(np.exp(minimize_scalar(misfit, bounds=(-9, 6), method="bounded").x)) if len(counts) > 1 else 0.0
-    x, inverse, estimates, residuals = fit(ratio)
-    # Few scores may be explained wholly and are not certain: one more, as far off as scores vary.
+    ratio = 0.0
+    if len(counts) > 1:
+        ratio = float(np.exp(minimize_scalar(reml_deviance, bounds=(-9, 6), method="bounded").x))
+    x, inverse, estimates, residuals = fit_whitened(ratio)
+    # One pseudo-observation with the scores' variance keeps a perfect fit to a few scores from looking certain.
     noise = (np.square(residuals).sum() + y.var()) / (size - len(names) + 1)
     spread = Spread(x, x @ inverse, residuals, groupings(annotators, prompts), noise * inverse)
-    reach, better = spread.reach(np.eye(len(names))), spread.better(sign * estimates)
+    margins = spread.reach(np.eye(len(names)))
+    better = spread.better(sign * estimates)
     is_best = (better.sum(1) == max(len(names) - 1, 1)) & (len(counts) >= FEWEST)
     values, lows, highs = (
-        ends.clip(y.min(), y.max()).tolist() for ends in (estimates, estimates - reach, estimates + reach)
+        ends.clip(y.min(), y.max()).tolist() for ends in (estimates, estimates - margins, estimates + margins)
     )
     return {name: ScoreMean(*row) for name, *row in zip(names, values, lows, highs, is_best.tolist(), strict=True)}
 
@@ -359,24 +386,30 @@ def mean_scores(
 def win_rate(
     outcomes: Sequence[float], annotators: Sequence[Hashable], prompts: Sequence[Hashable]
 ) -> tuple[float, float, float]:
-    """How often the first of two models wins with people in general, and its 95% interval; with the weights of `annotator_weights`.
+    """Return the first model's win rate and its 95% interval, weighted by `compute_annotator_weights`.
 
-    The interval is that of Agresti and Coull (1998), two wins and two losses added, so that it also holds where one model always won.
+    The interval is that of Agresti and Coull (1998), which adds two wins and two losses, so it is also valid if one
+    model always won.
     """
-    won, weights = np.asarray(outcomes, dtype=np.float64), annotator_weights(annotators)
+    won = np.asarray(outcomes, dtype=np.float64)
+    weights = annotator_weights(annotators)
     size = len(won)
-    middle = float(weights @ won + 2) / (size + 4)
-    apart = weights @ np.square(won - middle) + 2 * middle**2 + 2 * (1 - middle) ** 2
-    alone = np.array([[apart / (size + 3) / (size + 4) * np.square(weights).mean()]])
+    center = float(weights @ won + 2) / (size + 4)
+    squares = weights @ np.square(won - center) + 2 * center**2 + 2 * (1 - center) ** 2
+    independent_variance = np.array([[squares / (size + 3) / (size + 4) * np.square(weights).mean()]])
     spread = Spread(
-        np.ones((size, 1)), weights[:, None] / (size + 4), won - middle, groupings(annotators, prompts), alone
+        np.ones((size, 1)),
+        weights[:, None] / (size + 4),
+        won - center,
+        groupings(annotators, prompts),
+        independent_variance,
     )
-    reach = float(spread.reach(np.ones((1, 1)))[0])
-    return float(weights @ won / size), max(middle - reach, 0.0), min(middle + reach, 1.0)
+    margin = float(spread.reach(np.ones((1, 1)))[0])
+    return float(weights @ won / size), max(center - margin, 0.0), min(center + margin, 1.0)
 
 
 def holds_for_others(outcomes: Sequence[float], annotators: Sequence[Hashable], prompts: Sequence[Hashable]) -> bool:
-    """Whether other people would prefer the same of two models, as far as FEWEST or more can show it."""
+    """Return whether the preference between two models generalizes to new annotators. Needs `MIN_ANNOTATORS`."""
     if len(set(annotators)) < FEWEST:
         return False
     _, low, high = win_rate(outcomes, annotators, prompts)

@@ -1,4 +1,4 @@
-"""Figures about process and outcome reward models, on solutions with labelled steps or labelled as a whole."""
+"""Metrics of process reward models (PRM) on labelled steps, and of outcome reward models (ORM) on whole solutions."""
 
 from __future__ import annotations
 
@@ -17,20 +17,21 @@ from preftune.models.values import Values
 def step_figures(
     scores: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
 ) -> list[Figure]:
-    """Figures from the scores (logits) of labelled steps, one [steps] array per record; `prompts` names the prompt of each record."""
+    """Compute PRM metrics from step logits, one [steps] array per record. `prompts` identifies each record's prompt."""
     right = [np.concatenate(record.token_values[TARGET]) > 0.5 for record in tokenized]
-    every, labels = np.concatenate(scores), np.concatenate(right).astype(float)
-    figures = Figures(np.repeat(np.asarray(prompts), [len(one) for one in right]), level)
-    agree = ((every > 0) == labels).astype(float)
-    found = [
-        figures.mean(
+    step_scores = np.concatenate(scores)
+    labels = np.concatenate(right).astype(float)
+    builder = Figures(np.repeat(np.asarray(prompts), [len(steps) for steps in right]), level)
+    agree = ((step_scores > 0) == labels).astype(float)
+    metrics = [
+        builder.mean(
             "step_accuracy", "Step accuracy", agree, "share of steps that are judged as people did", "proportion"
         ),
-        figures.statistic(
+        builder.statistic(
             "step_auc",
             "AUC of step scores",
             auc,
-            [every, labels],
+            [step_scores, labels],
             "a right step has a higher score than a wrong one; guessing: 0.5",
         ),
     ]
@@ -39,55 +40,65 @@ def step_figures(
         ("right_passed", t("Right steps passed"), 1, t("share of right steps with a score above 0.5")),
     ):
         rows = labels == label
-        found.append(Figures(figures.clusters[rows], level).mean(key, name, agree[rows], about, "proportion"))
-    responses = [(n, part) for n, record in enumerate(tokenized) for part in _by_response(scores[n], record)]
-    wrong = [(n, part, labels) for n, (part, labels) in responses if not labels.all()]
+        metrics.append(Figures(builder.clusters[rows], level).mean(key, name, agree[rows], about, "proportion"))
+    responses = [
+        (index, part) for index, record in enumerate(tokenized) for part in _by_response(scores[index], record)
+    ]
+    wrong = [(index, part, labels) for index, (part, labels) in responses if not labels.all()]
     if wrong:
         exact = np.array([float(_first(part > 0) == _first(labels)) for _, part, labels in wrong])
-        clusters = np.asarray([prompts[n] for n, _, _ in wrong])
+        clusters = np.asarray([prompts[index] for index, _, _ in wrong])
         about = "of the solutions with a mistake: the first step below 0.5 is the first wrong one"
-        found.append(
+        metrics.append(
             Figures(clusters, level).mean("first_mistake", "First mistake located", exact, about, "proportion")
         )
-    return found
+    return metrics
 
 
 def outcome_figures(
     scores: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
 ) -> list[Figure]:
-    """Figures from an outcome reward model's scores (probabilities) of responses that are labelled right or wrong."""
-    labels = np.concatenate(
-        [np.full(len(record.responses), np.nan) if record.labels is None else record.labels for record in tokenized]
-    )
-    known, every = ~np.isnan(labels), np.concatenate(scores)
-    figures = Figures(np.repeat(np.asarray(prompts), [len(record.responses) for record in tokenized])[known], level)
-    agree = ((every > 0.5) == (labels > 0.5))[known].astype(float)
+    """Compute ORM metrics from the predicted probabilities of responses that are labelled right or wrong."""
+    labels = np.concatenate([_response_labels(record) for record in tokenized])
+    known = ~np.isnan(labels)
+    flat_scores = np.concatenate(scores)
+    builder = Figures(np.repeat(np.asarray(prompts), [len(record.responses) for record in tokenized])[known], level)
+    agree = ((flat_scores > 0.5) == (labels > 0.5))[known].astype(float)
     about = "a right solution has a higher score than a wrong one; guessing: 0.5"
     return [
-        figures.mean(
+        builder.mean(
             "outcome_accuracy",
             "Outcome accuracy",
             agree,
             "share of solutions that are judged as in the data",
             "proportion",
         ),
-        figures.statistic("outcome_auc", "AUC of solutions", auc, [every[known], labels[known]], about),
+        builder.statistic("outcome_auc", "AUC of solutions", auc, [flat_scores[known], labels[known]], about),
     ]
+
+
+def _response_labels(record: TokenizedRecord) -> np.ndarray:
+    """Return the label of each response, all NaN for an unlabelled record."""
+    if record.labels is None:
+        return np.full(len(record.responses), np.nan)
+    return record.labels
 
 
 def _by_response(scores: Floats, record: TokenizedRecord) -> list[tuple[Floats, np.ndarray]]:
     targets = record.token_values[TARGET]
-    ends = np.cumsum([len(one) for one in targets])[:-1]
-    return [(part, one > 0.5) for part, one in zip(np.split(scores, ends), targets, strict=True)]
+    ends = np.cumsum([len(target) for target in targets])[:-1]
+    return [(part, target > 0.5) for part, target in zip(np.split(scores, ends), targets, strict=True)]
 
 
 def _first(right: np.ndarray) -> int:
-    """Index of the first wrong step, or -1."""
-    return int(np.argmin(right)) if not right.all() else -1
+    """Return the index of the first wrong step, or -1."""
+    if right.all():
+        return -1
+    return int(np.argmin(right))
 
 
 def auc(scores: Floats, labels: Floats) -> float:
-    """Probability that a right step (label 1) scores higher than a wrong one (0); ties count one half."""
+    """Return the probability that a positive (label 1) scores higher than a negative (0). Ties count one half."""
     right = labels > 0.5
     good, bad = int(right.sum()), int((~right).sum())
     if not good or not bad:

@@ -1,4 +1,4 @@
-"""What a text shows by itself: repetition, variety."""
+"""Text degeneration metrics: n-gram repetition, distinct-n diversity, and collapse to the same opening."""
 
 from __future__ import annotations
 
@@ -10,64 +10,71 @@ from preftune.judges.completion import without_thoughts
 from preftune.language import t
 
 FEWEST = 4
-"""Fewer answers with the same first word say nothing."""
+"""Fewer responses than this with the same first word are no evidence of collapse."""
 REPEATED = 0.5
-"""An answer that repeats so much of itself says nothing."""
+"""A response with a higher repetition rate counts as degenerate."""
 BROKEN = 0.1, 3
-"""Share of answers that say nothing, and their number, from which on it is worth a warning."""
+"""The fraction and the number of degenerate responses that must both be reached for a warning."""
 ALIKE = 0.5
-"""Share of answers with the same first word that is worth a warning."""
+"""The fraction of responses with the same first word that triggers a warning."""
 _WORD = re.compile(r"[\u3400-\u9fff]|\w+")
 
 
 def words(text: str) -> list[str]:
-    """The words of a text; a Chinese character is one."""
+    """Split a text into words. Each Chinese character is one word."""
     return _WORD.findall(text)
 
 
 def repetition(text: str, size: int = 4) -> float:
-    """Share of the sequences of `size` words that occurred in the text before; a Chinese character is a word.
+    """Return the fraction of word n-grams (n = `size`) that already occurred earlier in the text.
 
-    Short texts are measured by shorter sequences, else one word three times would repeat nothing.
+    Short texts use a smaller n; otherwise one word repeated three times would have no repetition.
     """
-    parts = _grams(text, min(size, max(1, len(words(text)) // 2)))
-    return 1 - len(set(parts)) / len(parts) if parts else 0.0
+    ngrams = _grams(text, min(size, max(1, len(words(text)) // 2)))
+    return 1 - len(set(ngrams)) / len(ngrams) if ngrams else 0.0
 
 
 def diversity(texts: Sequence[str], size: int = 2) -> float:
-    """Share of different sequences of `size` words among all those of several answers (distinct-n, arXiv:1510.03055); NaN without any."""
-    parts = [part for text in texts for part in _grams(text, size)]
-    return len(set(parts)) / len(parts) if parts else float("nan")
+    """Return the fraction of distinct word n-grams across `texts` (arXiv:1510.03055), or NaN if there are none."""
+    ngrams = [ngram for text in texts for ngram in _grams(text, size)]
+    if not ngrams:
+        return float("nan")
+    return len(set(ngrams)) / len(ngrams)
 
 
 def opening(texts: Sequence[str]) -> tuple[str, int]:
-    """The word with which most of several texts begin, and how many; ("", 0) without any."""
-    first = Counter(found[0].casefold() for text in texts if (found := words(without_thoughts(text))))
-    return max(first.items(), key=lambda one: one[1], default=("", 0))
+    """Return the most common first word of `texts` and its count, or ("", 0) if there is none."""
+    tokenized = (words(without_thoughts(text)) for text in texts)
+    counts = Counter(tokens[0].casefold() for tokens in tokenized if tokens)
+    return max(counts.items(), key=lambda item: item[1], default=("", 0))
 
 
 def broken(texts: Sequence[str]) -> int:
-    """How many answers say nothing: they are empty, or repeat themselves. 0 where these are few."""
+    """Count the responses that are empty or repetitive. Returns 0 below `DEGENERATE_WARNING_THRESHOLD`."""
     share, fewest = BROKEN
     count = sum(not text or repetition(text) > REPEATED for text in map(without_thoughts, texts))
     return count if count >= max(fewest, share * len(texts)) else 0
 
 
 def misleading(before: Sequence[str], after: Sequence[str]) -> str:
-    """A warning where new answers say nothing, or begin alike, and the old ones did not; else empty.
+    """Return a warning if the new responses are degenerate or begin alike and the old ones did not, otherwise "".
 
-    A model that was trained too hard says nothing, or "Yes" to everything, and figures and people may like it.
+    An overoptimized model may say nothing, or "Yes" to everything, and both metrics and annotators may reward that.
     """
-    if (count := broken(after)) > 2 * broken(before):
+    count = broken(after)
+    if count > 2 * broken(before):
         return t("{n} of {all} new answers are empty or repeat themselves.", n=count, all=len(after))
     word, count = opening(after)
     earlier = sum(words(without_thoughts(text).casefold())[:1] == [word] for text in before)
     if count < max(FEWEST, ALIKE * len(after)) or 2 * earlier > count:
         return ""
-    text = "{n} of {all} new answers begin with “{word}” ({before} of the old ones). Read some: do they answer their questions?"
+    text = (
+        "{n} of {all} new answers begin with “{word}” ({before} of the old ones). "
+        "Read some: do they answer their questions?"
+    )
     return t(text, n=count, all=len(after), word=word, before=earlier)
 
 
 def _grams(text: str, size: int) -> list[tuple[str, ...]]:
-    found = words(text.casefold())
-    return list(zip(*(found[start:] for start in range(size)), strict=False))
+    tokens = words(text.casefold())
+    return list(zip(*(tokens[start:] for start in range(size)), strict=False))

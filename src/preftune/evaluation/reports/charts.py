@@ -1,7 +1,7 @@
-"""Charts as inline SVG: plain lists in, one `<svg>` string out, drawn by matplotlib.
+"""Charts as inline SVG, rendered by matplotlib: plain lists in, one `<svg>` string out.
 
-The strings are safe to put into a page as they are (every text is escaped) and need nothing from outside it. Colours are CSS variables
-with a fallback, so one drawing serves light and dark pages; text stays text, in the page's font. The same input gives the same bytes.
+The strings are self-contained and safe to embed in a page (all text is escaped). Colours are CSS variables with a
+fallback, so one chart serves light and dark themes; text stays text, in the page's font. The output is deterministic.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from preftune.language import t
 
 Numbers = Sequence[float | None]
 
-# matplotlib draws with these marks; the page paints them through CSS variables. One unit of the view box is one point.
+# matplotlib draws with these colours, which are then replaced by CSS variables. One view box unit is one point.
 SERIES = ("#2b5fd9", "#c2570c", "#5b4bb2", "#8a6d00", "#b0306a", "#0b6b61", "#6b7a1e", "#7a4a32")
 INK, MUTED, GRID = "#191b22", "#686d76", "#e3e5ea"
 PAINT = {INK: "ink", MUTED: "muted", GRID: "grid", **{color: f"series-{i}" for i, color in enumerate(SERIES, 1)}}
@@ -37,7 +37,7 @@ PAINT = {INK: "ink", MUTED: "muted", GRID: "grid", **{color: f"series-{i}" for i
 STYLE: Any = {
     "svg.fonttype": "none",
     "svg.hashsalt": "preftune",
-    "text.parse_math": False,  # a metric's name is text, whatever dollars it holds
+    "text.parse_math": False,  # a dollar sign in a metric's name is not math
     "font.size": 9.5,
     "axes.edgecolor": GRID,
     "axes.labelcolor": MUTED,
@@ -61,14 +61,14 @@ STYLE: Any = {
     "legend.frameon": False,
 }
 
-MOST_POINTS = 300  # more than this are drawn as means of runs of steps, with the range of each run as a band
+MOST_POINTS = 300  # longer series are drawn as bucket means, with each bucket's range as a band
 MARKED_POINTS = 30
 LONGEST_LABEL = 40
 
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """A line: x and y of equal length, with an optional band (its lower and upper edge). None, NaN and infinity are gaps."""
+    """A line with an optional band from `low` to `high`. All have equal length; None, NaN and infinity are gaps."""
 
     name: str
     x: Sequence[float]
@@ -79,7 +79,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """A dot with whiskers; without finite ends it is a dot alone."""
+    """A point estimate with whiskers, which are omitted if the bounds are not finite."""
 
     label: str
     value: float
@@ -97,9 +97,9 @@ def line_chart(
     root_x: bool = False,
     mark: tuple[float, str] | None = None,
 ) -> str:
-    """Lines over a common x, which has a square root scale with `root_x`. With `log_y`, values that are not positive are gaps.
+    """Render lines over a shared x axis, which has a square-root scale with `root_x`.
 
-    `x_label` is by default the step. `mark` is a vertical line: its x and its name.
+    With `log_y`, non-positive values are gaps. `x_label` defaults to "step". `mark` is a vertical line, as (x, label).
     """
     x_label = x_label or t("step")
 
@@ -129,21 +129,20 @@ def line_chart(
 
     names = [_plain(line.name) for line in series]
     columns = min(len(names), 3, max(1, 50 // (max(map(len, names), default=0) + 5)))
-    more = -(-len(names) // columns) - 1 if columns else 0
-    about = [t("Line chart of {title} by {x}.", title=title, x=x_label), *map(_summary, series)]
-    return _svg(draw, title, " ".join(about), width=350, height=205 + 15 * more)
+    extra_legend_rows = -(-len(names) // columns) - 1 if columns else 0
+    description = [t("Line chart of {title} by {x}.", title=title, x=x_label), *map(_summary, series)]
+    return _svg(draw, title, " ".join(description), width=350, height=205 + 15 * extra_legend_rows)
 
 
 def choices_chart(
     series: Sequence[Series], choices: Sequence[str], *, title: str, x_label: str, y_label: str = ""
 ) -> str:
-    """Lines over the values of a setting, evenly spaced, with a whisker where a point has an interval. x is a place in `choices`."""
+    """Render lines over the evenly spaced values of a setting, with whiskers. Each x is an index into `choices`."""
 
     def draw(axes: Axes) -> None:
-        for place, (color, line) in enumerate(zip(_colors(len(series)), series)):
-            x = np.asarray(line.x, dtype=float) + 0.06 * (
-                place - (len(series) - 1) / 2
-            )  # else whiskers would hide each other
+        for index, (color, line) in enumerate(zip(_colors(len(series)), series)):
+            offset = 0.06 * (index - (len(series) - 1) / 2)  # keeps whiskers from hiding each other
+            x = np.asarray(line.x, dtype=float) + offset
             axes.plot(x, _finite(line.y), color=color, label=_plain(line.name), marker="o", markersize=5)
             if line.low is not None and line.high is not None:
                 axes.vlines(x, _finite(line.low), _finite(line.high), color=color, alpha=0.32, linewidth=5)
@@ -162,7 +161,12 @@ def choices_chart(
 
 
 def interval_chart(rows: Sequence[Interval], *, title: str, chance: float | None = None) -> str:
-    """One row an estimate of a share in [0, 1]: its name, a dot, its interval, and a dashed line where guessing would land."""
+    """Render one row per proportion in [0, 1], with its label, point estimate, interval and a mark at `chance`."""
+
+    def format_tick(x: float, _position: int) -> str:
+        if chance is not None and math.isclose(x, chance):
+            return f"{x:.0%}" + t(" (chance)")
+        return f"{x:.0%}"
 
     def draw(axes: Axes) -> None:
         left, right = _span(rows, chance)
@@ -192,71 +196,71 @@ def interval_chart(rows: Sequence[Interval], *, title: str, chance: float | None
         axes.set_yticks([])
         axes.spines["bottom"].set_visible(False)
         axes.xaxis.set_major_locator(MaxNLocator(6, steps=[1, 2, 5, 10]))
-        axes.xaxis.set_major_formatter(
-            FuncFormatter(
-                lambda x, _: f"{x:.0%}" + (t(" (chance)") if chance is not None and math.isclose(x, chance) else "")
-            )
-        )
+        axes.xaxis.set_major_formatter(FuncFormatter(format_tick))
 
     text = "{name}: {value} (interval {low} to {high})."
-    ends = [tuple(f"{end:.1%}" for end in _whiskers(row)) for row in rows]
-    about = [
-        t(text, name=row.label, value=f"{row.value:.1%}", low=low, high=high)
-        for row, (low, high) in zip(rows, ends, strict=True)
-    ]
-    guess = [] if chance is None else [t("Chance is {share}.", share=f"{chance:.0%}")]
-    return _svg(
-        draw, title, " ".join([t("Estimates with intervals."), *about, *guess]), width=360, height=34 + 48 * len(rows)
-    )
+    description = [t("Estimates with intervals.")]
+    for row in rows:
+        low, high = _whiskers(row)
+        description.append(t(text, name=row.label, value=f"{row.value:.1%}", low=f"{low:.1%}", high=f"{high:.1%}"))
+    if chance is not None:
+        description.append(t("Chance is {share}.", share=f"{chance:.0%}"))
+    return _svg(draw, title, " ".join(description), width=360, height=34 + 48 * len(rows))
 
 
 class _Distinct(Formatter):
-    """Numbers with as many digits as it takes to tell the ticks of an axis apart, and at least four."""
+    """Formats ticks with at least four significant digits, and as many as it takes to tell them apart."""
 
     def __call__(self, x: float, pos: int | None = None) -> str:
         return number(x)
 
     def format_ticks(self, values: Sequence[float]) -> list[str]:
-        """The labels of all ticks."""
-        written = ([number(value, digits) for value in values] for digits in range(4, 11))
-        return next(
-            (labels for labels in written if len(set(labels)) == len(labels)), [number(value) for value in values]
-        )
+        """Return the labels of all ticks."""
+        for digits in range(4, 11):
+            labels = [number(value, digits) for value in values]
+            if len(set(labels)) == len(labels):
+                return labels
+        return [number(value) for value in values]
 
 
 def _line(axes: Axes, line: Series, color: str, log_y: bool) -> None:
-    x, y = np.asarray(line.x, dtype=float), _finite(line.y)
+    x = np.asarray(line.x, dtype=float)
+    y = _finite(line.y)
     if log_y:
         y = np.where(y > 0, y, np.nan)
     present = ~np.isnan(y)
-    # A point between two gaps has no line to be seen by.
-    alone = present & ~np.concatenate([[False], present[:-1]]) & ~np.concatenate([present[1:], [False]])
+    # A point between two gaps has no line segment, so it needs a marker.
+    isolated = present & ~np.concatenate([[False], present[:-1]]) & ~np.concatenate([present[1:], [False]])
     few = present.sum() <= MARKED_POINTS
-    if not few:  # single steps are noisy: they stay as a thin line or as the band
+    if not few:  # per-step values are noisy: smooth them, and keep the raw values as a thin line or as the band
         if line.low is None:
             axes.plot(x, y, color=color, linewidth=0.8, alpha=0.35)
         y = _smooth(y)
-    marked = np.flatnonzero(present if few else alone).tolist()
+    marked = np.flatnonzero(present if few else isolated).tolist()
     axes.plot(x, y, color=color, label=_plain(line.name), linewidth=1.8, marker="o", markersize=3.4, markevery=marked)
     if line.low is not None and line.high is not None:
         low, high = _finite(line.low), _finite(line.high)
         axes.fill_between(x, low, high, color=color, alpha=0.16, linewidth=0)
-        axes.vlines(
-            x[alone], low[alone], high[alone], color=color, alpha=0.32, linewidth=5
-        )  # a band has no width there
+        # The band has no width at an isolated point.
+        axes.vlines(x[isolated], low[isolated], high[isolated], color=color, alpha=0.32, linewidth=5)
 
 
 def _smooth(y: np.ndarray) -> np.ndarray:
-    """Means over neighbours on both sides, fewer towards the ends, so that a straight line stays as it is. Gaps stay gaps."""
-    present, at = ~np.isnan(y), np.arange(len(y))
-    reach = np.minimum(max(1, len(y) // 30), np.minimum(at, at[::-1]))
-    summed, counted = (np.concatenate([[0.0], np.cumsum(each)]) for each in (np.where(present, y, 0.0), present))
-    window = lambda sums: sums[at + reach + 1] - sums[at - reach]
-    return np.where(present, window(summed) / np.maximum(window(counted), 1), math.nan)
+    """Return a centered moving average. The window shrinks toward the ends to keep straight lines; gaps stay gaps."""
+    present = ~np.isnan(y)
+    index = np.arange(len(y))
+    radius = np.minimum(max(1, len(y) // 30), np.minimum(index, index[::-1]))
+
+    def window_sums(values: np.ndarray) -> np.ndarray:
+        cumulative = np.concatenate([[0.0], np.cumsum(values)])
+        sums: np.ndarray = cumulative[index + radius + 1] - cumulative[index - radius]
+        return sums
+
+    return np.where(present, window_sums(np.where(present, y, 0.0)) / np.maximum(window_sums(present), 1), math.nan)
 
 
 def _mark(axes: Axes, x: float, name: str) -> None:
-    """A dashed line with its name on the side where there is more room."""
+    """Plot a dashed vertical line, labelled on the side with more room."""
     axes.axvline(x, color=MUTED, linewidth=1, linestyle=(0, (4, 3)))
     right = axes.transData.transform((x, 0))[0] < axes.transAxes.transform((0.6, 0))[0]
     side, shift = ("left", 4) if right else ("right", -4)
@@ -277,14 +281,18 @@ def _nothing(axes: Axes) -> None:
 
 
 def _thinned(line: Series) -> Series:
-    """At most MOST_POINTS points: means over runs of neighbours, and how far each run reaches as the band."""
+    """Reduce a series to at most `MAX_POINTS` bucket means, with each bucket's range as the band."""
     if len(line.x) <= MOST_POINTS or line.low is not None:
         return line
     size = -(-len(line.x) // MOST_POINTS)
-    runs = lambda values: np.pad(values, (0, -len(values) % size), constant_values=math.nan).reshape(-1, size)
-    x, y = runs(np.asarray(line.x, dtype=float)), runs(_finite(line.y))
+
+    def to_buckets(values: np.ndarray) -> np.ndarray:
+        return np.pad(values, (0, -len(values) % size), constant_values=math.nan).reshape(-1, size)
+
+    x = to_buckets(np.asarray(line.x, dtype=float))
+    y = to_buckets(_finite(line.y))
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", RuntimeWarning)  # a run of gaps is a gap
+        warnings.simplefilter("ignore", RuntimeWarning)  # an all-NaN bucket is a gap
         mean, low, high = (reduce(y, axis=1).tolist() for reduce in (np.nanmean, np.nanmin, np.nanmax))
     return Series(line.name, np.nanmean(x, axis=1).tolist(), mean, low, high)
 
@@ -300,8 +308,10 @@ def _summary(line: Series) -> str:
 
 
 def _span(rows: Sequence[Interval], chance: float | None) -> tuple[float, float]:
-    """The tenths of [0, 1] that hold every interval and chance, with some air."""
-    ends = [end for row in rows for end in _whiskers(row)] + ([] if chance is None else [chance])
+    """Return the range, in tenths of [0, 1], that covers every interval and `chance` with some padding."""
+    ends = [end for row in rows for end in _whiskers(row)]
+    if chance is not None:
+        ends.append(chance)
     return max(0.0, math.floor(10 * min(ends) - 0.3) / 10), min(1.0, math.ceil(10 * max(ends) + 0.3) / 10)
 
 
@@ -333,7 +343,7 @@ def _legend(axes: Axes, columns: int) -> None:
     )
 
 
-def _svg(draw: Callable[[Axes], None], title: str, about: str, *, width: float, height: float) -> str:
+def _svg(draw: Callable[[Axes], None], title: str, description: str, *, width: float, height: float) -> str:
     with mpl.rc_context(STYLE), warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="Glyph .* missing from font")  # the browser has the glyph
         figure = Figure(figsize=(width / 72, height / 72), dpi=72, layout=TightLayoutEngine(pad=0.3))
@@ -342,16 +352,19 @@ def _svg(draw: Callable[[Axes], None], title: str, about: str, *, width: float, 
         axes.patch.set_visible(False)
         draw(axes)
         file = io.StringIO()
-        none = dict.fromkeys(("Date", "Creator", "Format", "Type"))
-        FigureCanvasSVG(figure).print_svg(file, metadata=none)  # `savefig` would draw twice
-    return _inlined(file.getvalue(), title, about)
+        no_metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
+        FigureCanvasSVG(figure).print_svg(file, metadata=no_metadata)  # `savefig` would draw twice
+    return _inlined(file.getvalue(), title, description)
 
 
-def _inlined(svg: str, title: str, about: str) -> str:
-    """matplotlib's file as part of a page: unique ids, no style sheet or metadata, colours and font from the page, shorter numbers."""
-    name = "chart-" + hashlib.sha256(f"{title}\0{about}\0{svg}".encode()).hexdigest()[:10]
+def _inlined(svg: str, title: str, description: str) -> str:
+    """Prepare matplotlib's SVG for embedding in a page.
 
-    def tag(match: re.Match[str]) -> str:
+    Makes ids unique, drops the style sheet and metadata, takes colours and font from the page, and shortens numbers.
+    """
+    name = "chart-" + hashlib.sha256(f"{title}\0{description}\0{svg}".encode()).hexdigest()[:10]
+
+    def rewrite_tag(match: re.Match[str]) -> str:
         text = re.sub(r'^<g id="[^"]*"', "<g", match[0])  # nothing refers to groups
         text = re.sub(r'(\bid="|url\(#|href="#)', rf"\g<1>{name}-", text.replace("xlink:href", "href"))
         text = re.sub(r" ?font-family: [^;]*;", "", text)
@@ -361,15 +374,16 @@ def _inlined(svg: str, title: str, about: str) -> str:
     box = re.findall(r'viewBox="([^"]*)"', svg)[0]
     body = svg[svg.index(">", svg.index("<svg")) + 1 :]
     body = re.sub(r"<metadata>.*?</metadata>|<defs>\s*<style.*?</defs>", "", body, flags=re.DOTALL)
-    body = re.sub(r">\s+<", "><", re.sub(r"<[^!][^>]*>", tag, body)).strip()
+    body = re.sub(r">\s+<", "><", re.sub(r"<[^!][^>]*>", rewrite_tag, body)).strip()
     return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" class="chart" viewBox="{box}" role="img" aria-labelledby="{name}-t {name}-d" '
+        f'<svg xmlns="http://www.w3.org/2000/svg" class="chart" viewBox="{box}" role="img" '
+        f'aria-labelledby="{name}-t {name}-d" '
         f'font-family="system-ui, sans-serif" stroke-linejoin="round">'
-        f'<title id="{name}-t">{escape(title)}</title><desc id="{name}-d">{escape(about)}</desc>{body}'
+        f'<title id="{name}-t">{escape(title)}</title><desc id="{name}-d">{escape(description)}</desc>{body}'
     )
 
 
 def _plain(text: str) -> str:
-    """At most LONGEST_LABEL characters, without those that XML cannot hold."""
+    """Truncate a label to `MAX_LABEL_CHARS`, and replace the characters that XML cannot hold."""
     text = "".join(letter if letter.isprintable() else " " for letter in text)
     return text if len(text) <= LONGEST_LABEL else text[: LONGEST_LABEL - 1] + "…"

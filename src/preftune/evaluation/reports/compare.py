@@ -1,4 +1,4 @@
-"""Several runs on one page: their results, the settings in which they differ, and their curves over each other."""
+"""The run comparison page: held-out results, the settings that differ, and overlaid training curves."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ from preftune.runs.directory import HELD_OUT_FILE
 from preftune.runs.manifest import RunManifest, read_manifest
 
 COMPARISON_FILE = "comparison.html"
-MOST_SETTINGS, MOST_LINES = 3, 8
-"""More are not drawn in one picture."""
+MOST_SETTINGS = 3
+MOST_LINES = 8
+"""With more differing settings or lines than these, the results chart is omitted."""
 _ALWAYS_DIFFER = {"output", "run_name"}
 _HASH = "SHA-256 of "
 SEED = "seed"
@@ -32,9 +33,9 @@ _METRICS = (
     ("accuracy", "Highest held-out accuracy", "accuracy", 1),
     ("loss", "Lowest held-out loss", "", -1),
 )
-"""What says most about a run: metric, how the best one is called, unit, and 1 if more is better, else -1."""
+"""The metrics to rank by, most informative first: key, title, unit, and 1 if higher is better, otherwise -1."""
 _MEANING = {"score": ("judge",), "accuracy": (), "loss": ("method", "loss", "reference", "chat_template")}
-"""Settings that decide what a result means: those of runs that differ in them cannot be compared."""
+"""The settings that define each metric. Runs that differ in them cannot be compared on it."""
 _OTHERS_MEANING = ("judge", "reference", "chat_template")
 
 
@@ -49,13 +50,15 @@ class Compared:
 
     @property
     def loss_shares(self) -> dict[str, float]:
-        """What each held-out prompt adds to the loss of the newest evaluation; empty if that is not known."""
+        """Each held-out prompt's contribution to the loss of the latest evaluation; empty if unknown."""
         file = self.folder / HELD_OUT_FILE
-        newest = max(
-            (row["step"] for row in self.manifest.until_final(self.rows) if row["kind"] == "eval"), default=None
-        )
-        found: dict[str, Any] = json.loads(file.read_text()) if file.is_file() else {}
-        return dict(found["loss_shares"]) if found and found["step"] == newest else {}
+        steps = [row["step"] for row in self.manifest.until_final(self.rows) if row["kind"] == "eval"]
+        if not file.is_file():
+            return {}
+        stored = json.loads(file.read_text())
+        if not stored or stored["step"] != max(steps, default=None):
+            return {}
+        return dict(stored["loss_shares"])
 
     @property
     def settings(self) -> dict[str, str]:
@@ -69,9 +72,9 @@ class Compared:
 
 
 def write_comparison(folders: Sequence[Path], output: Path | None = None) -> Path:
-    """Write the page and return its path; without `output` it lies in the folder that holds all runs.
+    """Write the page and return its path, by default in the folder that contains all runs.
 
-    Raises UserError where a folder has no run.
+    Raises UserError if a folder has no run.
     """
     path = output or Path(os.path.commonpath([folder.resolve().parent for folder in folders])) / COMPARISON_FILE
     with speaking():
@@ -79,88 +82,90 @@ def write_comparison(folders: Sequence[Path], output: Path | None = None) -> Pat
 
 
 def render_comparison(folders: Sequence[Path], start: Path | None = None, home: str = "") -> str:
-    """The page as HTML, with links to the runs' reports from the folder `start`, or to `home`, the page of the web app that leads here."""
+    """Render the page as HTML.
+
+    Links to the runs' reports are relative to the folder `start`. In the web app, `home` is the page to link back to.
+    """
     runs = read_runs(folders)
     table = _settings(runs)
     differing = {key: values for key, values in table.items() if len(set(values)) > 1}
-    changed = (
-        t("They differ in {n} of {all} settings.", n=len(differing), all=len(table))
-        if differing
-        else t("All their settings are the same.")
-    )
+    if differing:
+        changed = t("They differ in {n} of {all} settings.", n=len(differing), all=len(table))
+    else:
+        changed = t("All their settings are the same.")
     ranked, _ = rank_settings(runs)
-    return (
-        environment()
-        .get_template("compare.html")
-        .render(
-            title=t("{n} runs compared", n=len(runs)),
-            sentence=f"{ranked.sentence() if ranked else ''} {changed}".strip(),
-            runs=[{**_facts(run), "report": _link(run.folder / REPORT_FILE, start) if start else ""} for run in runs],
-            names=[run.name for run in runs],
-            home=home,
-            differing=differing,
-            results=chart_of(runs),
-            table=table,
-            figures=list(_figures(runs)),
-            smoothed=any(smoothed(run.rows) for run in runs),
-        )
+    template = environment().get_template("compare.html")
+    return template.render(
+        title=t("{n} runs compared", n=len(runs)),
+        sentence=f"{ranked.sentence() if ranked else ''} {changed}".strip(),
+        runs=[{**_facts(run), "report": _link(run.folder / REPORT_FILE, start) if start else ""} for run in runs],
+        names=[run.name for run in runs],
+        home=home,
+        differing=differing,
+        results=chart_of(runs),
+        table=table,
+        figures=list(_figures(runs)),
+        smoothed=any(smoothed(run.rows) for run in runs),
     )
 
 
 def chart_of(runs: Sequence[Compared]) -> str:
-    """The held-out results of runs over the settings in which they differ, as SVG; empty where that makes no picture."""
-    ranked, of = rank_settings(runs)
-    places = {run.name: n for n, run in enumerate(runs)}
+    """Render the runs' held-out results over the settings that differ as SVG, or "" if they do not fit one chart."""
+    ranked, run_by_result = rank_settings(runs)
+    columns = {run.name: index for index, run in enumerate(runs)}
     differing = {key: values for key, values in _settings(runs).items() if len(set(values)) > 1}
-    return _over_settings(ranked, differing, {name: places[run.name] for name, run in of.items()})
+    return _over_settings(ranked, differing, {name: columns[run.name] for name, run in run_by_result.items()})
 
 
 def _settings(runs: Sequence[Compared]) -> dict[str, list[str]]:
-    """Every setting, with the value of each run."""
-    each = [run.settings for run in runs]
-    return {
-        key: [one.get(key, words.DASH) for one in each] for key in dict.fromkeys(key for one in each for key in one)
-    }
+    """Return every setting with its value in each run."""
+    per_run = [run.settings for run in runs]
+    keys = dict.fromkeys(key for settings in per_run for key in settings)
+    return {key: [settings.get(key, words.DASH) for settings in per_run] for key in keys}
 
 
 def read_runs(folders: Sequence[Path]) -> list[Compared]:
-    """The runs in these folders, with names as short as tells them apart. Raises UserError where a folder has no run."""
+    """Read the runs in `folders`, giving them the shortest distinct names. Raises UserError if a folder has no run."""
     return [_read(folder, name) for folder, name in zip(folders, _names(folders), strict=True)]
 
 
 def rank(runs: Sequence[Compared]) -> RunRanking | None:
-    """The runs by their held-out results, the best first."""
+    """Rank the runs by their held-out results, best first."""
     shares = {run.name: run.loss_shares for run in runs if run.loss_shares}
     return ranking({run.name: (run.manifest, run.rows) for run in runs}, shares)
 
 
 def rank_settings(runs: Sequence[Compared]) -> tuple[RunRanking | None, dict[str, Compared]]:
-    """The runs by their held-out results, with the run of each name. Runs that differ in their seeds alone are one result, their mean."""
-    ranked, by_name = rank(runs), {run.name: run for run in runs}
+    """Rank the runs, averaging those that differ only in their seed. Also returns a run for each result's name."""
+    ranked = rank(runs)
+    by_name = {run.name: run for run in runs}
     varying = {key for key in runs[0].settings if len({run.settings.get(key) for run in runs}) > 1} - {SEED}
-    settings = lambda run: (
-        ", ".join(f"{key}={run.settings.get(key, words.DASH)}" for key in sorted(varying)) or t("all runs")
-    )
-    called = {run.name: (settings(run), run.settings.get(SEED, "")) for run in runs}
-    names = {name for name, _ in called.values()}
-    only_seeds = len(names) < len(runs) == len({*called.values()}) and not any(key.startswith(_HASH) for key in varying)
-    if ranked is None or not only_seeds:
+
+    def settings_label(run: Compared) -> str:
+        return ", ".join(f"{key}={run.settings.get(key, words.DASH)}" for key in sorted(varying)) or t("all runs")
+
+    label_and_seed = {run.name: (settings_label(run), run.settings.get(SEED, "")) for run in runs}
+    labels = {label for label, _ in label_and_seed.values()}
+    repeats_with_other_seeds = len(labels) < len(runs) == len(set(label_and_seed.values()))
+    data_differs = any(key.startswith(_HASH) for key in varying)
+    if ranked is None or not repeats_with_other_seeds or data_differs:
         return ranked, by_name
-    return over_seeds(ranked, called), {called[name][0]: run for name, run in by_name.items()}
+    return over_seeds(ranked, label_and_seed), {label_and_seed[name][0]: run for name, run in by_name.items()}
 
 
 def ranking(
     runs: Mapping[str, tuple[RunManifest, Sequence[Row]]], loss_shares: Mapping[str, Shares] | None = None
 ) -> RunRanking | None:
-    """The runs by the held-out results of their final models; None if they have no common kind of result on the same held-out records.
+    """Rank runs by their final models' held-out results, or return None if no metric is comparable across them.
 
-    Runs without any result, such as one that failed, are left out. `loss_shares` are those of the runs whose newest evaluation has them.
+    Runs without any result, such as failed ones, are skipped. `loss_shares` has the per-prompt losses of the runs whose
+    latest evaluation recorded them.
     """
-    evaluated = {
-        name: (run, [row for row in run.until_final(rows) if row["kind"] == "eval"])
-        for name, (run, rows) in runs.items()
-    }
-    evaluated = {name: (run, rows) for name, (run, rows) in evaluated.items() if rows}
+    evaluated = {}
+    for name, (run, rows) in runs.items():
+        evaluations = [row for row in run.until_final(rows) if row["kind"] == "eval"]
+        if evaluations:
+            evaluated[name] = (run, evaluations)
     manifests = [run for run, _ in evaluated.values()]
     if not evaluated or len(set(map(divided_by, manifests))) > 1:
         return None
@@ -170,12 +175,14 @@ def ranking(
         }
         if not all(newest.values()) or len({_meaning(run, metric) for run in manifests}) > 1:
             continue
-        shares = (loss_shares or {}) if metric == "loss" else {}
+        shares: Mapping[str, Shares] = {}
+        if metric == "loss" and loss_shares:
+            shares = loss_shares
         results = [
             Result(name, row[metric], _known(row, f"{metric}_low"), _known(row, f"{metric}_high"), shares.get(name))
             for name, (row,) in newest.items()
         ]
-        results.sort(key=lambda one: -sign * one.value)
+        results.sort(key=lambda result: -sign * result.value)
         compared = min(_known(row, "compared") or 0 for (row,) in newest.values())
         resolution = 1 / compared if metric == "accuracy" and compared else 0.0
         return RunRanking(metric, title, unit, results, resolution=resolution)
@@ -183,9 +190,9 @@ def ranking(
 
 
 def _metrics(runs: Sequence[RunManifest]) -> Sequence[tuple[str, str, str, int]]:
-    """The metrics to rank by, as in `_METRICS`: first the `best_metric` of all runs, if they have one."""
-    asked = {(run.config.get("best_metric"), run.config.get("best_mode")) for run in runs}
-    metric, mode = asked.pop() if len(asked) == 1 else (None, None)
+    """Return the metrics to rank by, like `_RANKING_METRICS`, starting with the runs' shared `best_metric` if any."""
+    requested = {(run.config.get("best_metric"), run.config.get("best_mode")) for run in runs}
+    metric, mode = requested.pop() if len(requested) == 1 else (None, None)
     if metric is None or metric in _MEANING:
         return sorted(_METRICS, key=lambda row: row[0] != metric)
     return ((metric, "Best held-out result", "", 1 if mode == "max" else -1), *_METRICS)
@@ -193,11 +200,13 @@ def _metrics(runs: Sequence[RunManifest]) -> Sequence[tuple[str, str, str, int]]
 
 def _known(row: Row, metric: str) -> float | None:
     value = row.get(metric)
-    return value if isinstance(value, int | float) and math.isfinite(value) else None
+    if isinstance(value, int | float) and math.isfinite(value):
+        return value
+    return None
 
 
 def _meaning(run: RunManifest, metric: str) -> str:
-    """What decides what a result means, with the content of the files and models that the settings name."""
+    """Return a key of the settings that define `metric`, including the hashes of the files and models they name."""
     settings = {key: run.config.get(key) for key in _MEANING.get(metric, _OTHERS_MEANING)}
     files = [
         sha for name, sha in sorted(run.data.items()) if name.partition(".")[0] in settings or name in settings.values()
@@ -206,18 +215,20 @@ def _meaning(run: RunManifest, metric: str) -> str:
 
 
 def _plain(value: Any) -> Any:
-    return sorted((key, _plain(inner)) for key, inner in value.items()) if isinstance(value, Mapping) else value
+    if isinstance(value, Mapping):
+        return sorted((key, _plain(inner)) for key, inner in value.items())
+    return value
 
 
 def _over_settings(ranked: RunRanking | None, differing: Mapping[str, Sequence[str]], places: Mapping[str, int]) -> str:
-    """A chart of the held-out results over the settings in which the runs differ; empty if these are too many for one picture.
+    """Chart the held-out results over the settings that differ, or return "" if there are too many for one chart.
 
-    The setting with the most values is on the x axis, the others make the lines. `places` has the column of each result in `differing`.
+    The setting with the most values is on the x axis, and the others define the lines. `places` has the column of each
+    result in `differing`.
     """
-    joined = {SEED} if ranked and ranked.seeds else set()
-    differing = {
-        key: values for key, values in differing.items() if not key.startswith(_HASH) and key not in joined
-    }  # files have names
+    averaged = {SEED} if ranked and ranked.seeds else set()
+    # Hashes are dropped, because data files are identified by their names.
+    differing = {key: values for key, values in differing.items() if not key.startswith(_HASH) and key not in averaged}
     if ranked is None or not 1 <= len(differing) <= MOST_SETTINGS or len(ranked.results) < 2:
         return ""
     key = max(differing, key=lambda key: len(set(differing[key])))
@@ -230,24 +241,22 @@ def _over_settings(ranked: RunRanking | None, differing: Mapping[str, Sequence[s
     if len(lines) > MOST_LINES:
         return ""
     scale = 100 if ranked.unit == "accuracy" else 1
-    scaled = lambda value: None if value is None else scale * value
+
+    def scaled(values: Sequence[float | None]) -> list[float | None]:
+        return [None if value is None else scale * value for value in values]
+
     series = []
     for name, points in sorted(lines.items()):
-        at = sorted(points)
-        low, high = zip(*(ranked.ends(points[x]) for x in at), strict=True)
-        series.append(
-            Series(
-                name,
-                at,
-                *([scaled(value) for value in values] for values in ([points[x].value for x in at], low, high)),
-            )
-        )
+        positions = sorted(points)
+        low, high = zip(*(ranked.ends(points[x]) for x in positions), strict=True)
+        means = [points[x].value for x in positions]
+        series.append(Series(name, positions, scaled(means), scaled(low), scaled(high)))
     title = words.title_of(ranked.metric)
     return choices_chart(series, choices, title=title, x_label=key, y_label=f"{title}, %" if scale == 100 else title)
 
 
 def _as_number(text: str) -> tuple[float, str]:
-    """Numbers in their order, then words."""
+    """Return a sort key that puts numbers in numeric order, followed by words."""
     try:
         return float(text), text
     except ValueError:
@@ -262,7 +271,7 @@ def _read(folder: Path, name: str) -> Compared:
 
 
 def _names(folders: Sequence[Path]) -> list[str]:
-    """The last parts of each path, as many as it takes to tell the runs apart."""
+    """Return the shortest path suffixes that tell the runs apart."""
     parts = [folder.resolve().parts for folder in folders]
     if len(set(parts)) < len(parts):
         raise UserError("a run is given twice", fix="Give different runs.")
@@ -271,34 +280,34 @@ def _names(folders: Sequence[Path]) -> list[str]:
 
 def _facts(run: Compared) -> dict[str, str]:
     seconds = [value for _, value in numeric(run.rows, "seconds") if value is not None]
+    result = held_out_result(run.manifest.until_final(run.rows))
     return {
         "name": run.name,
         "method": run.manifest.method,
         "status": run.manifest.status,
         "steps": words.number(max((row["step"] for row in run.rows), default=None)),
         "time": words.duration(sum(seconds) if seconds else None),
-        "result": " ".join(
-            f"{name} {value}" for name, value in held_out_result(run.manifest.until_final(run.rows)).items()
-        )
-        or words.DASH,
+        "result": " ".join(f"{name} {value}" for name, value in result.items()) or words.DASH,
     }
 
 
 def _link(file: Path, start: Path) -> str:
-    """The file relative to the page, or nothing if it is not in a folder below the page."""
+    """Return the file's path relative to the page, or "" if it is missing or not below the page's folder."""
     path = os.path.relpath(file.resolve(), start.resolve())
-    return "" if path.startswith("..") or not file.is_file() else path
+    if path.startswith("..") or not file.is_file():
+        return ""
+    return path
 
 
 def _figures(runs: Sequence[Compared]) -> Iterator[CurveFigure]:
-    """A chart for each metric, of the held-out values where there are some and of the training steps."""
+    """Yield a chart of each metric's held-out values and one of its training values, where they exist."""
     curves = {curve.metrics: curve for curve in (*ONLINE, *KNOWN)}
     for curve in curves.values():
         for metric in curve.metrics:
-            for kind, words_for in (("eval", "{what}, held out"), ("train", "{what}, training")):
+            for kind, template in (("eval", "{what}, held out"), ("train", "{what}, training")):
                 lines = [_line(run, metric, kind, curve) for run in runs]
                 if any(line.x for line in lines):
-                    title = t(words_for, what=t(curve.title) if len(curve.metrics) == 1 else words.title_of(metric))
+                    title = t(template, what=t(curve.title) if len(curve.metrics) == 1 else words.title_of(metric))
                     svg = line_chart(
                         lines, title=t("{what} of {n} runs", what=title, n=len(runs)), y_label=t(curve.unit)
                     )
@@ -307,7 +316,7 @@ def _figures(runs: Sequence[Compared]) -> Iterator[CurveFigure]:
 
 
 def _line(run: Compared, metric: str, kind: str, curve: Curve) -> Series:
-    """A run's line; one without values keeps its place, so that a run has the same colour in all charts."""
+    """Return a run's line. An empty one is kept, so that each run has the same colour in all charts."""
     points = sorted(numeric(run.rows, metric, kind), key=lambda point: point[0])
     return Series(
         run.name, [step for step, _ in points], [None if value is None else value / curve.scale for _, value in points]

@@ -1,4 +1,4 @@
-"""The JSON files that reports are made from, checked when they are read."""
+"""Schemas of the JSON files that reports are built from, validated on reading."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ class _Part(BaseModel):
 
 
 class Metric(_Part):
-    """One figure of a quickstart with its interval.
+    """One metric of a quickstart, with its interval.
 
-    `unit` is a word ("nats", "tokens"), or accuracy or proportion (shown in percent), seconds or bytes. `source` is the file that has the
-    figure, relative to the report, and the place in it: `measurements.json#/kl/value`.
+    `unit` is a word ("nats", "tokens"), "accuracy" or "proportion" (shown in percent), "seconds" or "bytes". `source`
+    points to the value, as a file relative to the report and a location in it: `measurements.json#/kl/value`.
     """
 
     name: Text
@@ -39,7 +39,7 @@ class Metric(_Part):
 
 
 class ReportSection(_Part):
-    """Figures under one heading. `chance` is the accuracy of guessing, if there is one."""
+    """Metrics under one heading. `chance` is the accuracy of random guessing, if applicable."""
 
     title: Text
     text: Text = ""
@@ -58,7 +58,7 @@ Prompt = str | tuple[ReportTurn, ...]
 
 
 class Scores(_Part):
-    """Scores of the responses: of the reward model, or 1 for a good and 0 for a bad answer."""
+    """Scores of the responses: the reward model's, or 1 for a good and 0 for a bad response."""
 
     before: float | None = None
     sft: float | None = None
@@ -66,7 +66,7 @@ class Scores(_Part):
 
 
 class Generation(_Part):
-    """A held-out prompt with the responses of the model before training, after SFT if they were kept, and after all stages."""
+    """A held-out prompt with the model's responses before training, after SFT (if kept), and after all stages."""
 
     prompt: Prompt
     before: str
@@ -74,13 +74,13 @@ class Generation(_Part):
     after: str
     scores: Scores = Scores()
     marks: tuple[str, ...] = ()
-    """What a rule says of each response, in a word."""
+    """A rule's one-word label for each response."""
     fault: str = ""
-    """What is wrong with the last response, whatever the rule says."""
+    """A defect of the last response, regardless of the rule's label."""
 
 
 class ReportAnswer(_Part):
-    """A prompt with the responses of the model before, during (by the number of steps) and after training, as far as there are any."""
+    """A prompt with the model's responses before, during (by step) and after training, where available."""
 
     prompt: Prompt
     before: str | None = None
@@ -89,7 +89,7 @@ class ReportAnswer(_Part):
 
 
 class ReportAnswers(_Part):
-    """All of a run's `responses.json`; `held_out` says that the prompts were not trained on."""
+    """The content of a run's `responses.json`. `held_out` is true if the prompts were not trained on."""
 
     held_out: bool
     responses: tuple[ReportAnswer, ...]
@@ -107,7 +107,7 @@ class ReportStage(_Part):
 
 
 class Meta(_Part):
-    """Facts about the whole quickstart."""
+    """Metadata of the whole quickstart."""
 
     model: str
     data: Text
@@ -117,10 +117,11 @@ class Meta(_Part):
 
 
 class Quickstart(_Part):
-    """All of a quickstart's `evaluation.json`; `headline` is the result in one sentence, `detail` how it was measured.
+    """The content of a quickstart's `evaluation.json`.
 
-    `checked` says that a rule gave the scores of `generations`: 1 for a good and 0 for a bad answer. `phrases` are what it looks for. The
-    first of `generations` opens the report, and `example` says why this one.
+    `headline` is the result in one sentence, and `detail` how it was measured. `checked` is true if a rule scored the
+    `generations` (1 for good, 0 for bad), and `phrases` are what the rule looks for. The first generation opens the
+    report, and `example` explains why it was chosen.
     """
 
     headline: Text
@@ -136,7 +137,7 @@ class Quickstart(_Part):
 
 
 class Shown(BaseModel):
-    """A response of a rollout; `which` says why it is shown (best, worst, random)."""
+    """A sampled response of a rollout. `which` is why it was selected: best, worst or random."""
 
     model_config = ConfigDict(frozen=True, extra="ignore")
 
@@ -149,17 +150,19 @@ class Shown(BaseModel):
 
 
 def turns(prompt: Prompt) -> tuple[ReportTurn, ...]:
-    """The prompt as turns; plain text is one turn of the user."""
-    return (ReportTurn(role="user", content=prompt),) if isinstance(prompt, str) else prompt
+    """Return the prompt as turns. Plain text becomes a single user turn."""
+    if isinstance(prompt, str):
+        return (ReportTurn(role="user", content=prompt),)
+    return prompt
 
 
 def read_json(file: Path, kind: type[T], what: str, fix: str) -> T:
-    """The content of `file` as a `kind`. Raises UserError that names the file and the first wrong key."""
+    """Parse `file` as a `kind`. Raises UserError that names the file and the first invalid key."""
     with explained(t("reading {what}", t(what)), file):
         content = file.read_bytes()
     try:
         return TypeAdapter(kind).validate_json(content)
     except ValidationError as error:
         first = error.errors()[0]
-        why = ": ".join(filter(None, (".".join(map(str, first["loc"])), first["msg"])))
-        raise UserError(t("cannot read {what} ({why})", t(what), why), where=str(file), fix=fix) from None
+        reason = ": ".join(filter(None, (".".join(map(str, first["loc"])), first["msg"])))
+        raise UserError(t("cannot read {what} ({why})", t(what), reason), where=str(file), fix=fix) from None

@@ -1,9 +1,9 @@
-"""The charts of a run's metrics: known metrics first, with an explanation; all others after them."""
+"""Training curves: charts of a run's metrics. Known metrics come first, with an explanation, then all others."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -37,15 +37,15 @@ NOT_METRICS = {
     "data_gain_high",
     "data_gain_prompts",
 }
-"""Keys that get no chart of their own."""
+"""Keys that get no separate chart."""
 
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One chart of one or more metrics. A `main` chart is visible at once, the others after a click.
+    """The specification of a chart of one or more metrics. Charts that are not `main` are collapsed at first.
 
-    `scale` divides the values; `names` label several metrics; `train` labels the values of training rows. Two metrics with the endings
-    `band` are the edges of a band around the line.
+    Values are divided by `scale`. `names` labels the lines of several metrics, and `train` the values of training rows.
+    The metrics with the suffixes in `band` are the edges of a band around the line.
     """
 
     metrics: tuple[str, ...]
@@ -61,7 +61,7 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class CurveFigure:
-    """A finished chart."""
+    """A rendered chart."""
 
     title: str
     explain: str
@@ -111,7 +111,8 @@ ONLINE = (
     _sampled(
         ("gold",),
         "Score of the second judge",
-        "The model does not learn from this judge. If this score falls while the first one rises, the model exploits the first judge.",
+        "The model does not learn from this judge. "
+        "If this score falls while the first one rises, the model exploits the first judge.",
         main=True,
     ),
     _sampled(
@@ -137,7 +138,8 @@ ONLINE = (
     _sampled(
         ("response_tokens",),
         "Response length",
-        "Mean; the band covers 80% of the sampled responses. If it grows with the score, the judge may just prefer long responses.",
+        "Mean; the band covers 80% of the sampled responses. "
+        "If it grows with the score, the judge may just prefer long responses.",
         "tokens",
         band=("_p10", "_p90"),
         main=True,
@@ -193,42 +195,51 @@ ONLINE = (
 
 
 def figures(rows: Sequence[Row], run: str) -> list[CurveFigure]:
-    """The charts of a run's metrics; `run` is its name in the descriptions for screen readers."""
-    first = ONLINE if is_online(rows) else ()
-    shown = {metric for curve in first for metric in curve.metrics}
-    curves = [*first, *(curve for curve in KNOWN if not shown & set(curve.metrics))]
-    known = {metric + end for curve in curves for metric in curve.metrics for end in ("", *curve.band)} | NOT_METRICS
+    """Render the charts of a run's metrics. `run` is its name, used in the descriptions for screen readers."""
+    online = ONLINE if is_online(rows) else ()
+    covered = {metric for curve in online for metric in curve.metrics}
+    curves = [*online, *(curve for curve in KNOWN if not covered & set(curve.metrics))]
+    known = set(NOT_METRICS)
+    for curve in curves:
+        known.update(metric + suffix for metric in curve.metrics for suffix in ("", *curve.band))
     others = dict.fromkeys(name for row in rows for name in row if name not in known)
-    charts = [] if first else _rounds(rows, run)
-    for curve in (*curves, *(Curve((name,), title_of(name)) for name in others)):
+    curves += [Curve((name,), title_of(name)) for name in others]
+    charts = [] if online else _rounds(rows, run)
+    for curve in curves:
         if lines := list(_series(curve, rows)):
             charts.append(CurveFigure(t(curve.title), t(curve.explain), _drawn(curve, lines, run), curve.main))
     return charts
 
 
 def smoothed(rows: Sequence[Row]) -> bool:
-    """Whether there are so many steps that curves show their moving average."""
+    """Return whether there are enough steps for the curves to show a moving average."""
     return sum(row["kind"] == "train" for row in rows) > MARKED_POINTS
 
 
 def is_online(rows: Sequence[Row]) -> bool:
-    """Whether the rows are from online reinforcement learning."""
+    """Return whether the rows are from online reinforcement learning."""
     return any("prompts_drawn" in row for row in rows)
 
 
 def numeric(rows: Sequence[Row], metric: str, kind: str = "train") -> list[tuple[int, float | None]]:
-    """(step, value) of every row of `kind` with this metric; None where it was not finite. Empty if it never was finite."""
+    """Return (step, value) for each row of `kind` with this metric. Non-finite values are None; empty if all are."""
     points = [
         (row["step"], row[metric]) for row in rows if row["kind"] == kind and metric in row and _is_number(row[metric])
     ]
-    return points if any(value is not None for _, value in points) else []
+    if all(value is None for _, value in points):
+        return []
+    return points
 
 
 def _rounds(rows: Sequence[Row], run: str) -> list[CurveFigure]:
-    """The scores of a run in rounds."""
+    """Render the score charts of a run that trains in rounds."""
     evaluated = [row for row in rows if row["kind"] == "eval" and "score_low" in row]
     trained = [row for row in rows if row["kind"] == "train" and "score_selected" in row]
-    line = lambda name, rows, *keys: Series(name, *([row[key] for row in rows] for key in ("step", *keys)))
+
+    def line(name: str, selected: Sequence[Row], *keys: str) -> Series:
+        columns = [[row[key] for row in selected] for key in ("step", *keys)]
+        return Series(name, *columns)
+
     charts = []
     if evaluated:
         explain = "The judge's score on held-out prompts, with a 95% interval. Round 0 is the starting model."
@@ -237,29 +248,42 @@ def _rounds(rows: Sequence[Row], run: str) -> list[CurveFigure]:
         explain = "The judge's mean score of all sampled responses, and of those selected for training."
         lines = [line(t("sampled"), trained, "score_sampled"), line(t("selected"), trained, "score_selected")]
         charts.append(("Score per round", explain, lines))
-    draw = lambda title, lines: line_chart(lines, title=_title(title, run), x_label=t("round"), y_label=t("score"))
-    return [CurveFigure(t(title), t(explain), draw(title, lines), True) for title, explain, lines in charts]
+    rendered = []
+    for title, explain, lines in charts:
+        svg = line_chart(lines, title=_title(title, run), x_label=t("round"), y_label=t("score"))
+        rendered.append(CurveFigure(t(title), t(explain), svg, True))
+    return rendered
 
 
 def _series(curve: Curve, rows: Sequence[Row]) -> Iterator[Series]:
-    for at, metric in enumerate(curve.metrics):
-        for kind, words in (("train", curve.train), ("eval", "held out")):
+    """Yield a training line and a held-out line for each of the curve's metrics, where there are values."""
+
+    def scaled(values: Iterable[float | None]) -> list[float | None]:
+        return [None if value is None else value / curve.scale for value in values]
+
+    for index, metric in enumerate(curve.metrics):
+        for kind, split_name in (("train", curve.train), ("eval", "held out")):
             points = sorted(numeric(rows, metric, kind), key=lambda point: point[0])
-            if points:
-                own = t(curve.names[at] if curve.names else metric.partition("_")[0])
-                steps, values = zip(*points)
-                scaled = lambda values: [None if value is None else value / curve.scale for value in values]
-                own_rows = [row for row in rows if row["kind"] == kind and metric + curve.band[0] in row]
-                edges = [dict(numeric(own_rows, metric + end, kind)) for end in curve.band]
-                low, high = ([edge.get(step) for step in steps] if all(edges) else None for edge in edges)
-                name = t(words) if len(curve.metrics) == 1 else t("{what}, {when}", what=own, when=t(words))
-                yield Series(name, steps, scaled(values), low and scaled(low), high and scaled(high))
+            if not points:
+                continue
+            steps, values = zip(*points)
+            name = t(split_name)
+            if len(curve.metrics) > 1:
+                metric_name = t(curve.names[index] if curve.names else metric.partition("_")[0])
+                name = t("{what}, {when}", what=metric_name, when=name)
+            band_rows = [row for row in rows if row["kind"] == kind and metric + curve.band[0] in row]
+            low, high = (dict(numeric(band_rows, metric + suffix, kind)) for suffix in curve.band)
+            if low and high:
+                yield Series(name, steps, scaled(values), scaled(map(low.get, steps)), scaled(map(high.get, steps)))
+            else:
+                yield Series(name, steps, scaled(values))
 
 
 def _drawn(curve: Curve, lines: Sequence[Series], run: str) -> str:
-    positive = [y for line in lines for y in line.y if y is not None]
-    wide = min(positive) > 0 and max(positive) > 100 * sorted(positive)[len(positive) // 2]
-    return line_chart(lines, title=_title(curve.title, run), y_label=t(curve.unit), log_y=wide)
+    """Render a curve, on a log scale if all values are positive and the largest exceeds 100 times the median."""
+    values = [y for line in lines for y in line.y if y is not None]
+    log_y = min(values) > 0 and max(values) > 100 * sorted(values)[len(values) // 2]
+    return line_chart(lines, title=_title(curve.title, run), y_label=t(curve.unit), log_y=log_y)
 
 
 def _title(title: str, run: str) -> str:

@@ -1,4 +1,4 @@
-"""What the report of an image model shows: images from before and after the training."""
+"""Before-and-after images for the report of a diffusion model's run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ IMAGES_FILE = "images.json"
 
 
 class ComparedImages(BaseModel):
-    """Two images of one prompt from the same noise. Files are relative to the run; scores are None without a scorer."""
+    """Two images from the same prompt and noise. Paths are relative to the run; scores are None without a scorer."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -31,41 +31,43 @@ class ComparedImages(BaseModel):
 
     @property
     def verdict(self) -> str:
-        """Whether the later image is a win, a tie or a loss; empty without scores."""
+        """The outcome for the trained model: "win", "tie" or "loss". Empty without scores."""
         if self.score_before is None or self.score_after is None:
             return ""
         change = self.score_after - self.score_before
-        return "tie" if abs(change) <= self.tie else "win" if change > 0 else "loss"
+        if abs(change) <= self.tie:
+            return "tie"
+        return "win" if change > 0 else "loss"
 
 
 def images(run_dir: Path) -> tuple[ComparedImages, ...]:
-    """The images of a run; empty for other runs. Raises UserError for a damaged file."""
+    """Read a run's image pairs, or none for other kinds of run. Raises UserError for a corrupt file."""
     if not (run_dir / IMAGES_FILE).exists():
         return ()
     return read_json(run_dir / IMAGES_FILE, tuple[ComparedImages, ...], "the list of images", "Remove the file.")
 
 
 def verdicts(compared: Sequence[ComparedImages]) -> str:
-    """Wins, ties and losses as a sentence; empty without scores."""
-    counts = {name: sum(one.verdict == name for one in compared) for name in ("win", "tie", "loss")}
+    """Summarize wins, ties and losses in a sentence, or return "" without scores."""
+    counts = {name: sum(pair.verdict == name for pair in compared) for name in ("win", "tie", "loss")}
     if not any(counts.values()):
         return ""
     return t("The scorer counts {win} wins, {tie} ties and {loss} losses of the trained model.", **counts)
 
 
 def inline(run_dir: Path, file: str) -> str:
-    """An image of the run as a data address, so that the page needs no other file."""
+    """Return an image of the run as a data URL, so that the page is self-contained."""
     return f"data:image/png;base64,{base64.b64encode(to_look_at(run_dir, file)).decode()}"
 
 
 def to_look_at(run_dir: Path, file: str) -> bytes:
-    """An image of the run as PNG, at most 512 pixels wide."""
+    """Return an image of the run as PNG, at most 512 pixels wide."""
     from PIL import Image
 
     path = run_dir / FOLDER / Path(file).name
     with explained("reading an image", path), Image.open(path) as image:
         image.thumbnail((512, 512))
-        larger = max(1, 128 // max(image.size))  # tiny images would be blurred
-        small = io.BytesIO()
-        image.resize((image.width * larger, image.height * larger), Image.Resampling.NEAREST).save(small, format="png")
-    return small.getvalue()
+        zoom = max(1, 128 // max(image.size))  # tiny images would be blurred
+        buffer = io.BytesIO()
+        image.resize((image.width * zoom, image.height * zoom), Image.Resampling.NEAREST).save(buffer, format="png")
+    return buffer.getvalue()

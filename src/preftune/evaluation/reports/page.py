@@ -1,7 +1,7 @@
-"""`report.html`: one self-contained page about a run or a quickstart, with a link to the file behind every number.
+"""`report.html`: a self-contained page about a run or a quickstart, with a link to the file behind every number.
 
-Text from models and data is not trusted: jinja2 and the charts escape it, links go only to files next to the report, and the page's
-Content-Security-Policy forbids scripts and requests.
+Text from models and data is untrusted: jinja2 and the charts escape it, links point only to files next to the report,
+and the page's Content-Security-Policy forbids scripts and requests.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from preftune.training.figures import describe_second_half_with_advice, hint_war
 
 REPORT_FILE = "report.html"
 FILES = (RUN_FILE, METRICS_FILE, CHANGE_FILE, ALARM_FILE, RESPONSES_FILE, ABILITY_FILE, RESULT_FILE)
-"""What the report of a run is made from."""
+"""The files that a run's report is built from."""
 SHOWN_GENERATIONS = 6
 HELD_OUT = (
     ("score", "Held-out score", ""),
@@ -55,12 +55,12 @@ HELD_OUT = (
     ("accuracy", "Held-out accuracy", "accuracy"),
     ("loss", "Held-out loss", ""),
 )
-"""What says most about a run: metric, name and unit, the most important first."""
+"""The held-out metrics that summarize a run, most important first: key, name and unit."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShownRollout:
-    """The responses that a rollout saved for people to read."""
+    """The sample responses that a rollout saved for inspection."""
 
     number: int
     file: str
@@ -68,9 +68,9 @@ class ShownRollout:
 
 
 def write(run_dir: Path) -> Path:
-    """Write `report.html` into the directory of a run or a quickstart and return its path. Its language is that of the terminal.
+    """Write `report.html` for a run or a quickstart, in the terminal's language, and return its path.
 
-    Raises UserError when there is no run, or when one of its files cannot be read.
+    Raises UserError if there is no run, or if one of its files cannot be read.
     """
     with speaking():
         if read_manifest(run_dir) is None and (run_dir / EVALUATION_FILE).exists():
@@ -79,7 +79,7 @@ def write(run_dir: Path) -> Path:
 
 
 def render(run_dir: Path, *, home: str = "") -> str:
-    """The report of a run as HTML. For the web app, `home` is the address of the page that leads here."""
+    """Render a run's report as HTML. In the web app, `home` is the URL of the page to link back to."""
     manifest = read_manifest(run_dir)
     if manifest is None:
         raise UserError(
@@ -87,62 +87,64 @@ def render(run_dir: Path, *, home: str = "") -> str:
             where=str(run_dir),
             fix=t("Give the output folder of a training run, with its {file}.", RUN_FILE),
         )
-    rows, pictures = read_rows(run_dir), images(run_dir)
-    seconds, tokens, memory = (
-        [value for _, value in numeric(rows, name) if value is not None]
-        for name in ("seconds", "tokens", "peak_memory")
-    )
-    models = gap(run_dir)
-    facts = (
-        models.facts
-        if models
-        else held_out_result(manifest.until_final(rows)) | _facts(rows, seconds, tokens, memory, bool(pictures))
-    )
-    return (
-        environment()
-        .get_template("run.html")
-        .render(
-            title=run_dir.resolve().name,
-            run=manifest,
-            sentence=f"{run_sentence(manifest, rows)} {_change(run_dir)}".strip(),
-            second_half=describe_second_half_with_advice(
-                next((row for row in reversed(rows) if row["kind"] == "eval"), {})
-            ),
-            facts=facts,
-            bad_rows=sum("nonfinite" in row for row in rows),
-            warnings=[line for line in (_alarm(run_dir, rows), hint_warning(rows), hollow(run_dir)) if line],
-            ability=(tested := ability(run_dir)),
-            cost=tested and cost(tested),
-            remedy=tested and remedy(tested),
-            models=models,
-            answers=_answers(run_dir),
-            responses=(shown := _responses(run_dir)),
-            images=pictures,
-            verdicts=verdicts(pictures),
-            inline=partial(inline, run_dir),
-            figures=figures(rows, run_dir.resolve().name),
-            smoothed=smoothed(rows),
-            details=_details(manifest),
-            files=_present(run_dir, [*FILES, *(rollout.file for rollout in shown)]),
-            root=run_dir,
-            home=home,
-            ways=ways_of(final, str(final), name_of(run_dir))
-            if (final := run_dir / FINAL).is_dir() and not home
-            else (),
-        )
+    rows = read_rows(run_dir)
+    image_pairs = images(run_dir)
+    weak_to_strong = gap(run_dir)
+    if weak_to_strong:
+        summary = weak_to_strong.facts
+    else:
+        summary = held_out_result(manifest.until_final(rows)) | _facts(rows, bool(image_pairs))
+    sentence = f"{run_sentence(manifest, rows)} {_change(run_dir)}".strip()
+    last_evaluation = next((row for row in reversed(rows) if row["kind"] == "eval"), {})
+    warnings = [line for line in (_alarm(run_dir, rows), hint_warning(rows), hollow(run_dir)) if line]
+    forgetting = ability(run_dir)
+    answers = _answers(run_dir)
+    rollouts = _responses(run_dir)
+    final = run_dir / FINAL
+    usage = ways_of(final, str(final), name_of(run_dir)) if final.is_dir() and not home else ()
+    template = environment().get_template("run.html")
+    return template.render(
+        title=run_dir.resolve().name,
+        run=manifest,
+        sentence=sentence,
+        second_half=describe_second_half_with_advice(last_evaluation),
+        facts=summary,
+        bad_rows=sum("nonfinite" in row for row in rows),
+        warnings=warnings,
+        ability=forgetting,
+        cost=forgetting and cost(forgetting),
+        remedy=forgetting and remedy(forgetting),
+        models=weak_to_strong,
+        answers=answers,
+        responses=rollouts,
+        images=image_pairs,
+        verdicts=verdicts(image_pairs),
+        inline=partial(inline, run_dir),
+        figures=figures(rows, run_dir.resolve().name),
+        smoothed=smoothed(rows),
+        details=_details(manifest),
+        files=_present(run_dir, [*FILES, *(rollout.file for rollout in rollouts)]),
+        root=run_dir,
+        home=home,
+        ways=usage,
     )
 
 
-def _facts(
-    rows: Sequence[Row], seconds: list[float], tokens: list[float], memory: list[float], pictures: bool
-) -> dict[str, str]:
-    """What a run took."""
-    steps = words.number(max((row["step"] for row in rows), default=None))
+def _finite_values(rows: Sequence[Row], metric: str, kind: str = "train") -> list[float]:
+    return [value for _, value in numeric(rows, metric, kind) if value is not None]
+
+
+def _facts(rows: Sequence[Row], has_images: bool) -> dict[str, str]:
+    """Return the steps, time, tokens (or images) and memory that a run used."""
+    seconds = _finite_values(rows, "seconds")
+    tokens = _finite_values(rows, "tokens")
+    steps_label = t("Rounds") if any("score_selected" in row for row in rows) else t("Steps")
+    tokens_label = t("Images") if has_images else t("Tokens")
     return {
-        t("Rounds") if any("score_selected" in row for row in rows) else t("Steps"): steps,
+        steps_label: words.number(max((row["step"] for row in rows), default=None)),
         t("Training time"): words.duration(sum(seconds) if seconds else None),
-        t("Images") if pictures else t("Tokens"): words.number(sum(tokens) if tokens else None),
-        t("Peak memory"): words.size(max(memory, default=None)),
+        tokens_label: words.number(sum(tokens) if tokens else None),
+        t("Peak memory"): words.size(max(_finite_values(rows, "peak_memory"), default=None)),
     }
 
 
@@ -163,40 +165,40 @@ def _quickstart(root: Path) -> str:
         EVALUATION_FILE,
         *(f"{stage.run}/{name}" for stage in results.stages for name in (RUN_FILE, METRICS_FILE, REPORT_FILE)),
     ]
-    scores = [(one.scores.before, one.scores.after) for one in results.generations]
+    scores = [(generation.scores.before, generation.scores.after) for generation in results.generations]
     changes = [after - before for before, after in scores if before is not None and after is not None]
-    return (
-        environment()
-        .get_template("quickstart.html")
-        .render(
-            title=t(results.headline),
-            sentence=t(results.detail),
-            results=results,
-            shares=[share for share in results.sections[0].metrics if share.unit == "accuracy" and share.n]
-            if results.checked
-            else [],
-            section_charts=[
-                None if results.checked and not n else _accuracy_chart(section)
-                for n, section in enumerate(results.sections)
-            ],
-            curves=[
-                (stage, drawn)
-                for stage in results.stages
-                if (drawn := figures(read_rows(root / stage.run), t(stage.name)))
-            ],
-            better=sum(change > 0 for change in changes),
-            worse=sum(change < 0 for change in changes),
-            compared=len(changes),
-            more=results.generations[1:],
-            shown=SHOWN_GENERATIONS,
-            files=_present(root, files),
-            root=root,
-        )
+    shares = []
+    if results.checked:
+        shares = [metric for metric in results.sections[0].metrics if metric.unit == "accuracy" and metric.n]
+    # With a rule's scores, the first section is shown as `shares` instead of a chart.
+    section_charts = [
+        None if results.checked and index == 0 else _accuracy_chart(section)
+        for index, section in enumerate(results.sections)
+    ]
+    curves = []
+    for stage in results.stages:
+        if charts := figures(read_rows(root / stage.run), t(stage.name)):
+            curves.append((stage, charts))
+    template = environment().get_template("quickstart.html")
+    return template.render(
+        title=t(results.headline),
+        sentence=t(results.detail),
+        results=results,
+        shares=shares,
+        section_charts=section_charts,
+        curves=curves,
+        better=sum(change > 0 for change in changes),
+        worse=sum(change < 0 for change in changes),
+        compared=len(changes),
+        more=results.generations[1:],
+        shown=SHOWN_GENERATIONS,
+        files=_present(root, files),
+        root=root,
     )
 
 
 def run_sentence(manifest: RunManifest, rows: list[Row]) -> str:
-    """How a run ended and what changed from its first to its last measurement."""
+    """Describe how a run ended and what changed between its first and last measurement."""
     ends = {
         "running": "This {method} run is still running.",
         "interrupted": "This {method} run was interrupted.",
@@ -204,7 +206,7 @@ def run_sentence(manifest: RunManifest, rows: list[Row]) -> str:
         "finished": "This {method} run finished.",
         "failed": "This {method} run failed.",
     }
-    told = (
+    candidates = (
         ("score", "eval", "score on held-out prompts"),
         ("score", "train", "score on training prompts"),
         ("gold", "eval", "score of the second judge on held-out prompts"),
@@ -215,31 +217,34 @@ def run_sentence(manifest: RunManifest, rows: list[Row]) -> str:
         ("loss", "eval", "held-out loss"),
         ("accuracy", "eval", "held-out accuracy"),
     )
-    judged = ("score", "gold", "teacher_gap")
-    held_out = {
-        metric for metric in judged if numeric(rows, metric, "eval")
-    }  # these say more than scores on training prompts
+    judge_metrics = ("score", "gold", "teacher_gap")
+    with_held_out = {metric for metric in judge_metrics if numeric(rows, metric, "eval")}
+    online = is_online(rows)
     changes = []
-    for metric, kind, name in told[: 2 * len(judged)] if is_online(rows) else told:
-        values = [value for _, value in numeric(rows, metric, kind) if value is not None]
-        if len(values) < (1 if kind == "eval" and metric in held_out else 2) or (
-            kind == "train" and metric in held_out
-        ):
+    for metric, kind, name in candidates:
+        if online and metric not in judge_metrics:
+            continue
+        if kind == "train" and metric in with_held_out:  # held-out scores say more than those on training prompts
+            continue
+        values = _finite_values(rows, metric, kind)
+        min_values = 1 if metric in with_held_out else 2
+        if len(values) < min_values:
             continue
         unit = "accuracy" if metric == "accuracy" else ""
-        measured = [words.quantity(value, unit) for value in (values[:1] if len(values) > 1 else []) + values[-1:]]
+        if len(values) > 1:
+            values = [values[0], values[-1]]
+        measured = [words.quantity(value, unit) for value in values]
         changes.append(f"{t(name)} {' → '.join(measured)}")
-    change = t(" From the first to the last measurement: {changes}.", changes=t(", ").join(changes)) if changes else ""
-    final = (
-        ""
-        if manifest.final_step is None
-        else t(" The final model is that of step {step}.", step=words.number(manifest.final_step))
-    )
+    change = final = ""
+    if changes:
+        change = t(" From the first to the last measurement: {changes}.", changes=t(", ").join(changes))
+    if manifest.final_step is not None:
+        final = t(" The final model is that of step {step}.", step=words.number(manifest.final_step))
     return t(ends[manifest.status], method=manifest.method) + change + final
 
 
 def held_out_result(rows: Sequence[Row]) -> dict[str, str]:
-    """The newest evaluation by the metric that matters most, with its 95% interval; empty without one."""
+    """Format the latest value of the most important held-out metric with its 95% interval. Empty if there is none."""
     for metric, name, unit in HELD_OUT:
         last = next((row for row in reversed(rows) if row["kind"] == "eval" and row.get(metric) is not None), None)
         if last is not None:
@@ -249,33 +254,38 @@ def held_out_result(rows: Sequence[Row]) -> dict[str, str]:
 
 
 def _responses(run_dir: Path) -> list[ShownRollout]:
-    """Responses of the newest and of the first rollout that saved some; empty for other runs. Raises UserError for a damaged file."""
+    """Read the samples of the latest and the first rollout that saved any. Raises UserError for a corrupt file."""
     numbers = sorted(
         int(file.parent.name) for file in run_dir.glob("rollouts/*/shown.json") if file.parent.name.isdigit()
     )
     files = {number: f"rollouts/{number}/shown.json" for number in [*numbers[-1:], *numbers[:1]]}
-    read = lambda name: read_json(run_dir / name, tuple[Shown, ...], "the responses of a rollout", "Remove the file.")
-    return [ShownRollout(number, name, read(name)) for number, name in files.items()]
+    rollouts = []
+    for number, name in files.items():
+        samples = read_json(run_dir / name, tuple[Shown, ...], "the responses of a rollout", "Remove the file.")
+        rollouts.append(ShownRollout(number, name, samples))
+    return rollouts
 
 
 def _alarm(run_dir: Path, rows: Sequence[Row]) -> str:
-    """The alarm as a sentence; empty without one in the log (a run may have resumed from before it)."""
+    """Describe the alarm, or return "" if the metrics log has none (the run may have resumed from before it)."""
     if not any(row.get("alarm") for row in rows) or not (run_dir / ALARM_FILE).exists():
         return ""
     with explained("reading the alarm", run_dir / ALARM_FILE):
-        said = json.loads((run_dir / ALARM_FILE).read_text())
+        alarm = json.loads((run_dir / ALARM_FILE).read_text())
     text = "Warning after rollout {rollout} (step {step}): {said}. The score may mislead: read the responses below."
-    return t(text, said["rollout"], said["step"], from_json(said["said"]))
+    return t(text, alarm["rollout"], alarm["step"], from_json(alarm["said"]))
 
 
 def _answers(run_dir: Path) -> ReportAnswers | None:
-    """What the model answered before and after training, if the run has it."""
+    """Read the model's responses before and after training, if the run saved them."""
     file = run_dir / RESPONSES_FILE
-    return read_json(file, ReportAnswers, "the responses of a run", "Remove the file.") if file.exists() else None
+    if not file.exists():
+        return None
+    return read_json(file, ReportAnswers, "the responses of a run", "Remove the file.")
 
 
 def _change(run_dir: Path) -> str:
-    """How a run in rounds changed the held-out score, from its `change.json`; empty for other runs."""
+    """Describe how a run in rounds changed the held-out score, from its `change.json`. Empty for other runs."""
     file = run_dir / CHANGE_FILE
     if not file.exists():
         return ""
@@ -286,17 +296,19 @@ def _change(run_dir: Path) -> str:
 
 
 def link(root: Path, source: str) -> str | None:
-    """The link to a `file#place` next to the report; None unless the file is inside `root`."""
+    """Return the URL of a `file#fragment` next to the report, or None unless the file is inside `root`."""
     name, _, place = source.partition("#")
     path = PurePosixPath(name)
     if not name or path.is_absolute() or ".." in path.parts or "\\" in name or not (root / path).is_file():
         return None
-    return f"./{quote(name)}" + (f"#{quote(place, safe='/~')}" if place else "")
+    if place:
+        return f"./{quote(name)}#{quote(place, safe='/~')}"
+    return f"./{quote(name)}"
 
 
 @cache
 def environment() -> Environment:
-    """The page templates with their filters."""
+    """Return the jinja2 environment of the report templates, with their filters."""
     environment = Environment(
         loader=PackageLoader("preftune.evaluation.reports"),
         autoescape=True,
@@ -336,8 +348,10 @@ def save(path: Path, page: str) -> Path:
 
 
 def read_rows(run_dir: Path) -> list[Row]:
-    """The run's metrics; empty before its first step."""
-    return [*read_metrics(run_dir / METRICS_FILE)] if (run_dir / METRICS_FILE).exists() else []
+    """Return the rows of the run's `metrics.jsonl`, or none before its first step."""
+    if not (run_dir / METRICS_FILE).exists():
+        return []
+    return [*read_metrics(run_dir / METRICS_FILE)]
 
 
 def _present(root: Path, files: list[str]) -> list[str]:
@@ -345,55 +359,60 @@ def _present(root: Path, files: list[str]) -> list[str]:
 
 
 def _breakable(place: str) -> Markup:
-    """A path that a browser may break only after / and #."""
+    """Mark up a path so that a browser may break it only after / and #."""
     return Markup("<wbr>").join(re.findall(r"[^/#]*[/#]+|[^/#]+", place))
 
 
+def _wrap_odd_parts(parts: Sequence[str], template: Markup) -> Markup:
+    """Join the escaped parts, with every second one placed in `template`."""
+    return Markup("").join(template.format(part) if index % 2 else escape(part) for index, part in enumerate(parts))
+
+
 def _ticks(text: str) -> Markup:
-    """Text in which `names` between backticks are code."""
-    return Markup("").join(
-        Markup("<code>{}</code>").format(part) if n % 2 else escape(part) for n, part in enumerate(text.split("`"))
-    )
+    """Mark up text between backticks as code."""
+    return _wrap_odd_parts(text.split("`"), Markup("<code>{}</code>"))
 
 
 def _underlined(text: str, phrases: Sequence[str]) -> Markup:
-    """The text with each of the phrases underlined."""
+    """Underline each occurrence of `phrases` in the text."""
     if not phrases:
         return escape(text)
-    parts = any_of(phrases).split(text)
-    return Markup("").join(Markup("<u>{}</u>").format(part) if n % 2 else escape(part) for n, part in enumerate(parts))
+    return _wrap_odd_parts(any_of(phrases).split(text), Markup("<u>{}</u>"))
 
 
 def _accuracy_chart(section: ReportSection) -> str | None:
-    shares = [one for one in section.metrics if one.unit == "accuracy" and one.value is not None]
-    rows = [Interval(t(one.name), one.value or 0.0, one.low, one.high) for one in shares]
-    return interval_chart(rows, title=t(section.title), chance=section.chance) if rows else None
+    metrics = [metric for metric in section.metrics if metric.unit == "accuracy" and metric.value is not None]
+    rows = [Interval(t(metric.name), metric.value or 0.0, metric.low, metric.high) for metric in metrics]
+    if not rows:
+        return None
+    return interval_chart(rows, title=t(section.title), chance=section.chance)
 
 
 def _details(manifest: RunManifest) -> dict[str, dict[str, str]]:
-    """The manifest as tables of key and value."""
-    last = manifest.sessions[-1] if manifest.sessions else None
+    """Return the manifest as key-value tables."""
     tables: dict[str, Mapping[str, Any]] = {
         "Config": flat(manifest.config),
         "Data (SHA-256)": manifest.data,
-        "Versions": last.versions if last else {},
+        "Versions": manifest.sessions[-1].versions if manifest.sessions else {},
         "Sessions": {
-            one.started: t("{status}, {n} threads", status=t(one.status), n=one.threads) for one in manifest.sessions
+            session.started: t("{status}, {n} threads", status=t(session.status), n=session.threads)
+            for session in manifest.sessions
         },
     }
     return {name: {key: shown(value) for key, value in table.items()} for name, table in tables.items() if table}
 
 
 def flat(value: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """All settings under their dotted keys."""
+    """Flatten nested settings to dotted keys."""
     settings: dict[str, Any] = {}
     for key, inner in value.items():
-        settings |= (
-            flat(inner, f"{prefix}{key}.") if isinstance(inner, Mapping) and inner else {f"{prefix}{key}": inner}
-        )
+        if isinstance(inner, Mapping) and inner:
+            settings |= flat(inner, f"{prefix}{key}.")
+        else:
+            settings[f"{prefix}{key}"] = inner
     return settings
 
 
 def shown(value: object) -> str:
-    """A setting as text."""
+    """Format a setting's value as text."""
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

@@ -1,4 +1,4 @@
-"""Answers of several models to the same questions, in one file: readable while the models write them, and for any page afterwards."""
+"""Several models' responses to the same prompts, in one file that is readable during and after generation."""
 
 from __future__ import annotations
 
@@ -16,33 +16,34 @@ from preftune.data.records import FACTS, Example
 from preftune.judges.completion import without_thoughts
 from preftune.runs.durable import explained, replace_file
 
-FILE, FOLDER = "side_by_side.json", "answers"
-"""In the folder of a comparison: this file, and a folder with a file of answers for each model."""
+FILE = "side_by_side.json"
+FOLDER = "answers"
+"""The subfolder of a comparison that has one file of responses per model."""
 MOST_WORDS = 1500
-"""Longer texts are shown without marks: comparing them takes too long."""
+"""Longer texts are shown without highlights, because the diff takes too long."""
 LEAST_IN_COMMON = 0.25
-"""Texts that share less than this are shown without marks, since nearly everything would be marked."""
+"""Less similar texts are shown without highlights, because nearly everything would be highlighted."""
 _WORD = re.compile(r"[\u3400-\u9fff]|[^\W\u3400-\u9fff]+\s*|\s+|[^\w\s]\s*")
 _ANSWERS = re.compile(r"(.+)-[0-9a-f]{8}\.jsonl(?:\.partial)?")
 
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """One answer."""
+    """One model's response."""
 
     text: str
     cut: bool
-    """Whether it ended at the longest length that was allowed."""
+    """Whether it was truncated at the length limit."""
 
     @property
     def answer(self) -> str:
-        """The text without what a reasoning model thinks first."""
+        """The text without reasoning."""
         return without_thoughts(self.text)
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A question with the answer of each model, None where it is not written yet."""
+    """A question with each model's response, or None where it has not been generated yet."""
 
     id: str
     prompt: Any
@@ -51,13 +52,13 @@ class Asked:
 
     @property
     def question(self) -> str:
-        """What the models answered: the last turn."""
+        """The text of the last turn."""
         return self.prompt if isinstance(self.prompt, str) else str(self.prompt[-1]["content"])
 
 
 @dataclass(frozen=True)
 class SideBySide:
-    """All questions and answers. `facts` are what the command noted about them."""
+    """All questions and responses. `facts` is the metadata that the command stored with them."""
 
     models: tuple[str, ...]
     asked: tuple[Asked, ...]
@@ -66,33 +67,36 @@ class SideBySide:
 
     @property
     def written(self) -> int:
-        """How many answers there are."""
-        return sum(one is not None for asked in self.asked for one in asked.answers)
+        """The number of responses generated so far."""
+        return sum(answer is not None for row in self.asked for answer in row.answers)
 
 
 def write(folder: Path, models: Sequence[str], records: Sequence[Example], *, finished: bool, **facts: Any) -> None:
-    """Note the questions before the models answer, and with `finished` the records with an answer of each model."""
-    rows = [
-        {
-            "id": record.id,
-            "prompt": _prompt(record),
-            "answers": [{"text": one.text, "cut": not one.finished} for one in record.responses] if finished else [],
-        }
-        for record in records
-    ]
+    """Store the questions before generation starts or, with `finished`, the records with each model's response."""
+    rows = []
+    for record in records:
+        answers = []
+        if finished:
+            answers = [{"text": response.text, "cut": not response.finished} for response in record.responses]
+        rows.append({"id": record.id, "prompt": _prompt(record), "answers": answers})
     _store(folder, {"models": list(models), "finished": finished, "facts": facts, "asked": rows})
 
 
 def _prompt(record: Example) -> Any:
-    """The prompt as JSON. A system turn with facts also says where these are from."""
+    """Return the prompt as JSON. A system turn with retrieved passages also keeps their sources."""
     if isinstance(record.prompt, str):
         return record.prompt
-    told = lambda turn: {FACTS: turn.extra[FACTS]} if FACTS in turn.extra else {}
-    return [{"role": turn.role, "content": turn.content, **told(turn)} for turn in record.prompt]
+    turns = []
+    for turn in record.prompt:
+        stored: dict[str, Any] = {"role": turn.role, "content": turn.content}
+        if FACTS in turn.extra:
+            stored[FACTS] = turn.extra[FACTS]
+        turns.append(stored)
+    return turns
 
 
 def write_again(folder: Path, found: SideBySide) -> None:
-    """Write into another folder what `read` gave."""
+    """Write the result of `read_side_by_side` into another folder."""
     _store(folder, asdict(found))
 
 
@@ -103,30 +107,39 @@ def _store(folder: Path, content: Mapping[str, Any]) -> None:
 
 
 def read(folder: Path) -> SideBySide | None:
-    """What there is so far; None before the models were asked."""
+    """Read the responses generated so far, or return None if generation has not started."""
     file = folder / FILE
     if not file.is_file():
         return None
     content = json.loads(file.read_bytes())
     models = tuple(content["models"])
-    if content["finished"]:
-        asked = tuple(
-            Asked(row["id"], row["prompt"], tuple(Given(**one) for one in row["answers"])) for row in content["asked"]
-        )
-        return SideBySide(models, asked, True, content["facts"])
-    written = {name: dict(_so_far(folder / FOLDER, name)) for name in models}
-    asked = tuple(
-        Asked(row["id"], row["prompt"], tuple(written[name].get(row["id"]) for name in models))
-        for row in content["asked"]
-    )
-    return SideBySide(models, asked, False, content["facts"])
+    finished = bool(content["finished"])
+    partial = {}
+    if not finished:
+        partial = {name: dict(_so_far(folder / FOLDER, name)) for name in models}
+    rows = []
+    for row in content["asked"]:
+        answers: tuple[Given | None, ...]
+        if finished:
+            answers = tuple(Given(**answer) for answer in row["answers"])
+        else:
+            answers = tuple(partial[name].get(row["id"]) for name in models)
+        rows.append(Asked(row["id"], row["prompt"], answers))
+    return SideBySide(models, tuple(rows), finished, content["facts"])
 
 
 def _so_far(folder: Path, model: str) -> Iterator[tuple[str, Given]]:
-    """The first answer to each question, by its id, from the file that the model's answers are written to."""
+    """Yield the id of each question and its first response, from the file that the model is writing to."""
     name = model.replace("/", "-")
-    files = [file for file in folder.glob("*.jsonl*") if (match := _ANSWERS.fullmatch(file.name)) and match[1] == name]
-    for line in max(files, key=lambda file: file.stat().st_mtime).read_bytes().splitlines() if files else ():
+    files = []
+    for path in folder.glob("*.jsonl*"):
+        match = _ANSWERS.fullmatch(path.name)
+        if match and match[1] == name:
+            files.append(path)
+    if not files:
+        return
+    newest = max(files, key=lambda file: file.stat().st_mtime)
+    for line in newest.read_bytes().splitlines():
         try:
             row = json.loads(line)
         except ValueError:  # the last line is still being written
@@ -138,7 +151,7 @@ def _so_far(folder: Path, model: str) -> Iterator[tuple[str, Given]]:
 
 
 def marked(first: str, second: str) -> tuple[Markup, Markup]:
-    """Both texts as HTML, with `<mark>` around what differs."""
+    """Return both texts as HTML, with `<mark>` around the words that differ."""
     a, b = _WORD.findall(first), _WORD.findall(second)
     matcher = SequenceMatcher(None, [word.strip() for word in a], [word.strip() for word in b], autojunk=False)
     if (
@@ -157,4 +170,6 @@ def marked(first: str, second: str) -> tuple[Markup, Markup]:
 
 def _part(text: str, differs: bool) -> Markup:
     words = text.rstrip()
-    return Markup("<mark>{}</mark>{}").format(words, text[len(words) :]) if differs and words else escape(text)
+    if differs and words:
+        return Markup("<mark>{}</mark>{}").format(words, text[len(words) :])
+    return escape(text)

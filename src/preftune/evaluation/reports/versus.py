@@ -1,4 +1,4 @@
-"""The pages of `preftune compare`: all answers side by side and, with a judge, who wins and how sure that is; and the figures as JSON."""
+"""The output of `preftune compare`: responses side by side, a judge's win rates, and the same metrics as JSON."""
 
 from __future__ import annotations
 
@@ -20,26 +20,28 @@ from preftune.evaluation.verdict import Duel, Standings, best_model
 from preftune.language import speaking, t
 from preftune.runs.durable import explained, replace_file
 from preftune.runs.manifest import versions
-from preftune.statistics import as_json
+from preftune.statistics import Estimate, as_json
 
 if TYPE_CHECKING:
     from preftune.evaluation.outcomes import Verdicts
 
-ANSWERS, PAGE, FIGURES = "answers.html", "comparison.html", "comparison.json"
+ANSWERS = "answers.html"
+PAGE = "comparison.html"
+FIGURES = "comparison.json"
 _OF_JUDGE = ("flips", "prefers_first", "unclear")
 SHOWN = 200
-"""Answers of each pair of models on the page."""
+"""The number of prompts shown for each pair of models."""
 
 
 @dataclass(frozen=True)
 class ShownDuel:
-    """One prompt with the answers of two models, the differences marked."""
+    """One prompt with the responses of two models, with their differences highlighted."""
 
     prompt: Sequence[Message]
     first: Markup
     second: Markup
     result: str
-    """win, loss or tie, as the first model sees it; "none" without a verdict."""
+    """The first model's outcome: "win", "loss", "tie", or "none" without a verdict."""
 
 
 @dataclass(frozen=True)
@@ -51,8 +53,8 @@ class Side:
     answers: list[ShownDuel]
 
     def count(self, result: str) -> int:
-        """How many of the shown answers have this result."""
-        return sum(one.result == result for one in self.answers)
+        """Count the shown pairs with this result."""
+        return sum(pair.result == result for pair in self.answers)
 
 
 def write(
@@ -63,7 +65,7 @@ def write(
     facts: Mapping[str, Any],
     missing: int,
 ) -> Path:
-    """Write `comparison.json`, with null for NaN and infinity, and `comparison.html` into the folder and return the path of the page."""
+    """Write `comparison.json` (null for NaN and infinity) and `comparison.html`, and return the page's path."""
     models = list(facts["models"])
     content = {
         "format": 1,
@@ -77,7 +79,9 @@ def write(
             **{name: getattr(verdicts, name) for name in _OF_JUDGE},
         },
         "records": [record.id for record in records],
-        "outcomes": {f"{models[i]} against {models[j]}": each.tolist() for (i, j), each in verdicts.outcomes.items()},
+        "outcomes": {
+            f"{models[i]} against {models[j]}": outcome.tolist() for (i, j), outcome in verdicts.outcomes.items()
+        },
         "versions": versions(),
     }
     with explained("writing the comparison", folder):
@@ -103,7 +107,7 @@ def write(
 
 
 def write_answers(folder: Path, records: Sequence[Example], facts: Mapping[str, Any], missing: int) -> Path:
-    """Write `answers.html`, the page of answers that nobody has judged, into the folder and return its path."""
+    """Write `answers.html`, the page of responses without a judge, and return its path."""
     unknown = {(0, other): [math.nan] * len(records) for other in range(1, len(facts["models"]))}
     with speaking():
         sentence = t("Nobody has judged these answers yet.")
@@ -114,21 +118,21 @@ def write_answers(folder: Path, records: Sequence[Example], facts: Mapping[str, 
 
 def _page(
     records: Sequence[Example],
-    facts: Mapping[str, Any],
+    metadata: Mapping[str, Any],
     missing: int,
     outcomes: Mapping[tuple[int, int], Any],
-    **judged: Any,
+    **context: Any,
 ) -> str:
-    """The page as HTML. The first model stands beside each other one."""
-    models = list(facts["models"])
+    """Render the page as HTML, with the first model next to each of the others."""
+    models = list(metadata["models"])
     title = _against(*models) if len(models) == 2 else t("{n} models compared", n=len(models))
     sides = [
-        Side(models[0], models[pair[1]], list(_shown(records[:SHOWN], pair, each)))
-        for pair, each in outcomes.items()
+        Side(models[0], models[pair[1]], list(_shown(records[:SHOWN], pair, outcome)))
+        for pair, outcome in outcomes.items()
         if not pair[0]
     ]
     page = environment().get_template("versus.html")
-    return page.render(title=title, facts=facts, prompts=len(records), missing=missing, sides=sides, **judged)
+    return page.render(title=title, facts=metadata, prompts=len(records), missing=missing, sides=sides, **context)
 
 
 def _against(first: str, second: str) -> str:
@@ -136,8 +140,12 @@ def _against(first: str, second: str) -> str:
 
 
 def figures(duel: Duel) -> list[tuple[str, str, str, str]]:
-    """Name, explanation, value and interval of each figure of a duel."""
-    share, between = words.share, lambda estimate: words.interval(estimate.low, estimate.high, "accuracy")
+    """Return the name, explanation, value and interval of each metric of a head-to-head result."""
+
+    def between(estimate: Estimate) -> str:
+        return words.interval(estimate.low, estimate.high, "accuracy")
+
+    share = words.share
     chance = (
         "chance of such a difference between equal models, if the number of prompts was fixed before and you look once"
     )
@@ -167,7 +175,7 @@ def figures(duel: Duel) -> list[tuple[str, str, str, str]]:
 
 
 def about_judge(results: Standings, verdicts: Verdicts) -> list[tuple[str, str, str]]:
-    """Name, explanation and value of what is known about the judge."""
+    """Return the name, explanation and value of each statistic on the judge: length bias, position bias, failures."""
     rows = [
         (
             "Prefers the longer answer",

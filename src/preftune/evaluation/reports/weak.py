@@ -1,4 +1,4 @@
-"""What the report of a weak-to-strong run shows: its three models on the same held-out records."""
+"""The report section of a weak-to-strong run: its three models' accuracies and the performance gap recovered."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Gap:
 
 
 def gap(run_dir: Path) -> Gap | None:
-    """The result of a weak-to-strong run; None for other runs, and before the end."""
+    """Read the result of a weak-to-strong run. Returns None for other runs and for unfinished ones."""
     file = run_dir / RESULT_FILE
     if not file.exists():
         return None
@@ -42,19 +42,14 @@ def gap(run_dir: Path) -> Gap | None:
 
 
 def sentence(result: Mapping[str, Any]) -> str:
-    """The result in words."""
+    """Describe the three accuracies and the performance gap recovered (PGR)."""
     rates = {model: f"{result[model]['value']:.1%}" for model in MODELS}
-    known = t("Held-out accuracy: weak model {weak}, student {student}, ceiling {ceiling}.", **rates)
-    found = result["recovered"]
-    if found["value"] is None:
-        return known + t(
-            " The ceiling is less than 3 points above the weak model, so the recovered share says nothing."
-        )
-    interval = (
-        ""
-        if found["low"] is None
-        else t(" (95% interval {low} to {high})", low=f"{found['low']:.0%}", high=f"{found['high']:.0%}")
-    )
-    return known + t(
-        " The student recovers {share} of the gap{interval}.", share=f"{found['value']:.0%}", interval=interval
-    )
+    text = t("Held-out accuracy: weak model {weak}, student {student}, ceiling {ceiling}.", **rates)
+    recovered = result["recovered"]
+    if recovered["value"] is None:
+        return text + t(" The ceiling is less than 3 points above the weak model, so the recovered share says nothing.")
+    interval = ""
+    if recovered["low"] is not None:
+        interval = t(" (95% interval {low} to {high})", low=f"{recovered['low']:.0%}", high=f"{recovered['high']:.0%}")
+    share = f"{recovered['value']:.0%}"
+    return text + t(" The student recovers {share} of the gap{interval}.", share=share, interval=interval)

@@ -1,4 +1,4 @@
-"""Numbers as short text with their unit."""
+"""Format numbers, durations, sizes, percentages and intervals for reports."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ DASH = "–"
 
 
 def number(value: float | None, digits: int = 4) -> str:
-    """At most `digits` significant digits, with a space between thousands; a dash for None, NaN and infinity."""
+    """Format with up to `digits` significant digits and spaces between thousands. None and non-finite give a dash."""
     if value is None or not math.isfinite(value):
         return DASH
-    size = abs(value)
-    if size and not 1e-4 <= size < 1e15:
+    magnitude = abs(value)
+    if magnitude and not 1e-4 <= magnitude < 1e15:
         mantissa, exponent = f"{value:.{digits - 1}e}".split("e")
-        text = f"{mantissa.rstrip('0').rstrip('.') if '.' in mantissa else mantissa}e{int(exponent)}"
-    elif size >= 10 ** (digits - 1):
+        if "." in mantissa:
+            mantissa = mantissa.rstrip("0").rstrip(".")
+        text = f"{mantissa}e{int(exponent)}"
+    elif magnitude >= 10 ** (digits - 1):
         text = f"{value:,.0f}"
     else:
         text = f"{value:.{digits}g}"
@@ -26,12 +28,14 @@ def number(value: float | None, digits: int = 4) -> str:
 
 
 def fixed(value: float | None, decimals: int = 2) -> str:
-    """With a fixed number of decimals, for columns of numbers."""
-    return DASH if value is None or not math.isfinite(value) else f"{value:.{decimals}f}".replace("-", "−")
+    """Format with a fixed number of decimals, for columns of numbers."""
+    if value is None or not math.isfinite(value):
+        return DASH
+    return f"{value:.{decimals}f}".replace("-", "−")
 
 
 def duration(seconds: float | None) -> str:
-    """Seconds as "8.2 s", "4 min 10 s" or "3 h 05 min"."""
+    """Format seconds as "8.2 s", "4 min 10 s" or "3 h 05 min"."""
     if seconds is None or not math.isfinite(seconds):
         return DASH
     if seconds < 60:
@@ -43,15 +47,17 @@ def duration(seconds: float | None) -> str:
 
 
 def size(count: float | None) -> str:
-    """Bytes as MB or GB (powers of ten)."""
+    """Format bytes as MB or GB (powers of ten)."""
     if count is None or not math.isfinite(count):
         return DASH
     return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"
 
 
 def share(value: float | None) -> str:
-    """A number in [0, 1] as a percentage with one decimal."""
-    return DASH if value is None or not math.isfinite(value) else f"{100 * value:.1f}%"
+    """Format a number in [0, 1] as a percentage with one decimal."""
+    if value is None or not math.isfinite(value):
+        return DASH
+    return f"{100 * value:.1f}%"
 
 
 SCALED: dict[str, Callable[[float | None], str]] = {
@@ -63,20 +69,25 @@ SCALED: dict[str, Callable[[float | None], str]] = {
 
 
 def quantity(value: float | None, unit: str = "") -> str:
-    """A number with its unit. "accuracy" and "proportion" become percentages; "seconds" and "bytes" are scaled."""
+    """Format a number with its unit. "accuracy" and "proportion" are percentages; "seconds" and "bytes" are scaled."""
     if unit in SCALED:
         return SCALED[unit](value)
-    return f"{number(value)} {t(unit)}".strip() if value is not None and math.isfinite(value) else DASH
+    if value is None or not math.isfinite(value):
+        return DASH
+    return f"{number(value)} {t(unit)}".strip()
 
 
 def interval(low: float | None, high: float | None, unit: str = "") -> str:
-    """ "1.2 to 3.4"; the unit is only repeated where the numbers are scaled to it, as in "46% to 80%"."""
-    ends = [quantity(end, unit if unit in SCALED else "") for end in (low, high)]
-    return DASH if DASH in ends else t("{low} to {high}", low=ends[0], high=ends[1])
+    """Format an interval as "1.2 to 3.4". The unit is shown only if it scales the numbers, as in "46% to 80%"."""
+    shown_unit = unit if unit in SCALED else ""
+    ends = [quantity(end, shown_unit) for end in (low, high)]
+    if DASH in ends:
+        return DASH
+    return t("{low} to {high}", low=ends[0], high=ends[1])
 
 
 def shortest(paths: Sequence[Sequence[str]]) -> list[str]:
-    """The last parts of each path, as many as it takes to tell the paths apart. They must differ."""
+    """Return the last parts of each path, as many as it takes to tell them apart. The paths must differ."""
     count = next(
         n for n in range(1, max(map(len, paths)) + 1) if len({tuple(path[-n:]) for path in paths}) == len(paths)
     )
@@ -84,6 +95,6 @@ def shortest(paths: Sequence[Sequence[str]]) -> list[str]:
 
 
 def title_of(metric: str) -> str:
-    """A metric's name as a heading: "chosen_reward" is "Chosen reward"."""
+    """Format a metric's name as a heading: "chosen_reward" becomes "Chosen reward"."""
     words = metric.replace("_", " ").replace("/", " ").strip()
     return t(words[:1].upper() + words[1:])
