@@ -1,1 +1,1 @@
-"""What every long job shares: run directory, checkpoints, manifest, metrics, signals, progress, processes."""
+"""The state of a training run on disk: run directory, checkpoints, manifest, metrics and model card."""

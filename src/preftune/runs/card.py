@@ -1,4 +1,4 @@
-"""The model card of a final model, `final/README.md`: what it was trained from, on what, how, and how it did. No torch."""
+"""The model card `final/README.md`: base model, data, settings and evaluation results. Does not import torch."""
 
 from __future__ import annotations
 
@@ -33,51 +33,60 @@ _NOT_RESULTS = {"step", "kind", "seconds", "peak_memory", "records", "compared",
 
 
 def write_card(directory: RunDirectory, step: int | None = None) -> None:
-    """Write the card beside the final model, which is that of `step` (None: the last one), if there is one."""
+    """Write the card next to the final model, if there is one. `step` is that model's step (None: the last)."""
     manifest = directory.manifest()
     if manifest is None or not directory.final.is_dir():
         return
     rows = read_metrics(directory.metrics.path) if directory.metrics.path.exists() else []
     evaluations = [row for row in rows if row["kind"] == "eval" and (step is None or row["step"] <= step)]
-    kind, formula = kind_of(directory.final), score_formula(directory.final)
-    replace_file(
-        directory.final / CARD, card(directory.path.resolve().name, manifest, evaluations[-1:], kind, formula).encode()
-    )
+    kind = kind_of(directory.final)
+    formula = score_formula(directory.final)
+    text = card(directory.path.resolve().name, manifest, evaluations[-1:], kind, formula)
+    replace_file(directory.final / CARD, text.encode())
 
 
 def is_ours(model: Path) -> bool:
-    """Whether the card in a model's folder says that Preftune trained it."""
+    """Return whether the card in a model's folder says that Preftune trained it."""
     card = model / CARD
     return card.is_file() and "\n- preftune\n" in card.read_text(encoding="utf-8", errors="replace")
 
 
 def kind_of(model: Path) -> str:
-    """What the model in this folder makes, as the Hub calls it."""
+    """Return the Hugging Face pipeline tag of the model in this folder."""
     config = _json(model / "config.json")
     if any("ForSequenceClassification" in name for name in config.get("architectures") or []):
         return SCORES
-    return IMAGES if (model / "model_index.json").exists() else TEXT_OF_IMAGES if "vision_config" in config else TEXT
+    if (model / "model_index.json").exists():
+        return IMAGES
+    if "vision_config" in config:
+        return TEXT_OF_IMAGES
+    return TEXT
 
 
 def ways_of(folder: Path, model: str, name: str) -> tuple[Way, ...]:
-    """Every way to use the final model in `folder`, which the commands call `model` and other programs `name`."""
+    """Return usage examples for the model in `folder`, called `model` in commands and `name` in other programs."""
     return ways(model, name, kind_of(folder), score_formula(folder))
 
 
 def card(
     name: str, run: RunManifest, evaluations: Sequence[Mapping[str, Any]], kind: str = TEXT, formula: str = "logits[0]"
 ) -> str:
-    """The text of the card. `kind` says what the model makes, as the Hub calls it; `formula` how a reward model makes its score."""
+    """Render the card. `kind` is the pipeline tag, and `formula` how a reward model computes its score."""
     from huggingface_hub import ModelCardData
 
     start = str(run.config.get("model", ""))
     base = base_model(start)
+    tags = ["preftune", run.method]
+    purpose = ""
+    if kind == SCORES:
+        tags.append("reward-model")
+        purpose = " to score responses"
     data = ModelCardData(
         base_model=base,
         datasets=list(dict.fromkeys(_data_sets(run.config))) or None,
         library_name="diffusers" if kind == IMAGES else "transformers",
         pipeline_tag=kind,
-        tags=["preftune", run.method, *(["reward-model"] if kind == SCORES else [])],
+        tags=tags,
         model_name=None,
     )
     source = f"[{base}](https://huggingface.co/{base})" if base else f"`{_public(start)}`"
@@ -87,60 +96,65 @@ def card(
     parts = [
         f"---\n{data.to_yaml()}\n---\n",
         f"# {name}\n",
-        f"{source}, trained with `{run.method}` by Preftune{' to score responses' if kind == SCORES else ''}.\n",
+        f"{source}, trained with `{run.method}` by Preftune{purpose}.\n",
         _use(".", name_of(name), kind, formula),
         *(_results(row) for row in evaluations),
         f"## Data\n\n| file | SHA-256 |\n| --- | --- |\n{files}",
-        f"## Settings\n\n<details><summary>All settings</summary>\n\n```json\n{settings}\n```\n\n</details>\n\nVersions: {versions}.\n",
+        f"## Settings\n\n<details><summary>All settings</summary>\n\n```json\n{settings}\n```\n\n</details>\n\n"
+        f"Versions: {versions}.\n",
     ]
     return "\n".join(parts)
 
 
 def _use(model: str, name: str, kind: str, formula: str) -> str:
-    """The section with the commands for the model: in its own folder, or by its name on the Hub."""
-    shown = [way for way in ways(model, name, kind, formula) if way.name != HUB or model == "."]
-    return f"{_USE}{'In the folder of this file:' + chr(10) * 2 if model == '.' else ''}{as_markdown(tuple(shown))}"
+    """Render the usage section, for the model's folder (`model` is ".") or for its name on the Hub."""
+    examples = ways(model, name, kind, formula)
+    if model == ".":
+        return f"{_USE}In the folder of this file:\n\n{as_markdown(examples)}"
+    return _USE + as_markdown(tuple(example for example in examples if example.name != HUB))
 
 
 def on_the_hub(text: str, repo: str, formula: str = "logits[0]") -> str:
-    """The card of a model that is uploaded to `repo`, where its commands name the model by that."""
-    before, found, after = text.partition(_USE)
+    """Rewrite a card's usage section to refer to the Hub repository `repo`."""
+    before, heading, after = text.partition(_USE)
+    if not heading:
+        return text
     kind = next((kind for kind in (SCORES, IMAGES, TEXT_OF_IMAGES) if f"pipeline_tag: {kind}" in before), TEXT)
-    rest = re.search(r"^## ", after, re.MULTILINE)
-    return (
-        f"{before}{_use(repo, name_of(repo), kind, formula)}\n{after[rest.start() :] if rest else ''}"
-        if found
-        else text
-    )
+    next_heading = re.search(r"^## ", after, re.MULTILINE)
+    rest = after[next_heading.start() :] if next_heading else ""
+    return f"{before}{_use(repo, name_of(repo), kind, formula)}\n{rest}"
 
 
 def _results(row: Mapping[str, Any]) -> str:
-    """The table of one evaluation."""
+    """Render one evaluation as a Markdown table."""
     lines = []
     for key, value in row.items():
         if key in _NOT_RESULTS or key.endswith(("_low", "_high")) or not isinstance(value, int | float):
             continue
         low, high = row.get(f"{key}_low"), row.get(f"{key}_high")
-        lines.append(
-            f"| {key} | {value:.4g} | {f'{low:.4g} to {high:.4g}' if low is not None and high is not None else ''} |\n"
-        )
-    records = f"On {row['records']:.0f} held-out records, after step {row['step']}.\n\n" if "records" in row else ""
+        interval = ""
+        if low is not None and high is not None:
+            interval = f"{low:.4g} to {high:.4g}"
+        lines.append(f"| {key} | {value:.4g} | {interval} |\n")
+    records = ""
+    if "records" in row:
+        records = f"On {row['records']:.0f} held-out records, after step {row['step']}.\n\n"
     return f"## Evaluation\n\n{records}| metric | value | 95% interval |\n| --- | --- | --- |\n{''.join(lines)}"
 
 
 def base_model(start: str) -> str | None:
-    """The Hub id of the model that training began from, over all stages as their cards say it; None if it was never on the Hub."""
+    """Return the Hub id of the original base model, following earlier stages' cards, or None if it has none."""
     folder = Path(start).expanduser()
     if folder.exists():
-        earlier = folder / CARD
-        text = earlier.read_text(encoding="utf-8", errors="replace") if earlier.is_file() else ""
-        found = re.match(r"---\n(?:.*\n)*?base_model: *([\w.-]+/[\w.-]+) *\n(?:.*\n)*?---\n", text)
-        return found[1] if found else None
+        card_file = folder / CARD
+        text = card_file.read_text(encoding="utf-8", errors="replace") if card_file.is_file() else ""
+        match = re.match(r"---\n(?:.*\n)*?base_model: *([\w.-]+/[\w.-]+) *\n(?:.*\n)*?---\n", text)
+        return match[1] if match else None
     return hub_name(start).partition("@")[0] or None
 
 
 def _data_sets(config: Mapping[str, Any]) -> Iterator[str]:
-    """The Hub ids among the data: `owner/name`, without subset and split."""
+    """Yield the Hub ids of the datasets as `owner/name`, without subset and split."""
     for section in ("data", "eval_data"):
         for path in (config.get(section) or {}).get("path", ()):
             name = "/".join(path.partition(":")[0].split("/")[:2])
@@ -149,7 +163,7 @@ def _data_sets(config: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _public(value: Any) -> Any:
-    """The value with files by their names alone: a card is made to be shown, and folders tell about a machine and its people."""
+    """Reduce paths to file names: a card is public, and directories reveal details of a machine and its users."""
     if isinstance(value, Mapping):
         return {key: _public(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
@@ -165,5 +179,5 @@ def _json(file: Path) -> dict[str, Any]:
 
 
 def final_model(folder: Path) -> Path:
-    """The folder of the model that `folder` means: itself, or `final/` of a run."""
+    """Return `final/` if `folder` is a run, otherwise `folder` itself."""
     return folder / FINAL if (folder / FINAL).is_dir() else folder

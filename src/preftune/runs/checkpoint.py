@@ -1,9 +1,10 @@
-"""Checkpoints that are complete or do not exist: `root/step-00000012/` with tensors, `state.json` and `manifest.json`.
+"""Atomic checkpoints: `root/step-00000012/` with tensors, `state.json` and `manifest.json`, complete or absent.
 
-With several processes that each hold a part of the model, each writes its part, and any number of processes can go on from there.
+With a sharded model (FSDP), each process writes its shard, and any number of processes can resume from the result.
 
-A save writes and syncs all files in a hidden directory, then the manifest with their sizes and SHA-256, then renames the directory into
-place, and only then removes older checkpoints. A load checks every hash first. Files are safetensors and JSON: loading cannot run code.
+A save writes and syncs all files in a hidden directory, then the manifest with their sizes and SHA-256, then renames
+the directory into place, and only then removes older checkpoints. A load checks every hash first. Files are safetensors
+and JSON, so loading cannot run code.
 """
 
 import base64
@@ -16,6 +17,7 @@ import shutil
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,8 +38,8 @@ MANIFEST = "manifest.json"
 STATE = "state.json"
 _SUFFIX = ".safetensors"
 _STEP = re.compile(r"step-(\d{8,})")
-_TEMPORARY = ".tmp-"  # incomplete: deleted by `recover`
-_REPLACED = ".replaced-"  # complete, renamed while its successor moves in: `recover` restores it if that failed
+_TEMPORARY = ".tmp-"  # incomplete: deleted by `recover_checkpoint`
+_REPLACED = ".replaced-"  # complete, renamed while its successor moves in: restored by recovery if that failed
 _BROKEN = "broken-"  # does not match its manifest: left for the user
 
 _log = logging.getLogger(__name__)
@@ -54,26 +56,26 @@ class Checkpoint:
     problems: tuple[str, ...] = ()
 
     def tensors(self, group: str, device: str | torch.device = "cpu") -> dict[str, Tensor]:
-        """The tensors saved under `group`, read from disk now."""
+        """Read the tensors of `group` from disk."""
         return load_file(self.path / f"{group}{_SUFFIX}", device=str(device))
 
     def everything(self, like: Like = lambda group, name: None) -> dict[str, dict[str, Tensor]]:
-        """The tensors of every group, read from disk now; of those that are divided over the processes as `like` says, this one's parts."""
+        """Read all groups from disk. For tensors that `like` marks as sharded, returns this process's shard."""
         if any(self.path.glob(f"{PREFIX}*")):
             return {**{group: {} for group in self.groups}, **read_shards(self.path, like)}
-        return {
-            group: {name: part_of(whole, like(group, name)) for name, whole in self.tensors(group).items()}
-            for group in self.groups
-        }
+        groups = {}
+        for group in self.groups:
+            groups[group] = {name: part_of(tensor, like(group, name)) for name, tensor in self.tensors(group).items()}
+        return groups
 
 
 def step_path(root: Path, step: int) -> Path:
-    """The directory of the checkpoint of `step`."""
+    """Return the directory of the checkpoint of `step`."""
     return root / f"step-{step:08d}"
 
 
 def saved_steps(root: Path) -> list[int]:
-    """Steps that have a checkpoint with a manifest, oldest first; their bytes are not verified."""
+    """Return the steps that have a checkpoint with a manifest, oldest first, without verifying them."""
     return sorted(step for step, path in _step_directories(root) if (path / MANIFEST).is_file())
 
 
@@ -87,12 +89,14 @@ def save(
     protect: Collection[int] = (),
     world: Processes | None = None,
 ) -> Path:
-    """Write the checkpoint of `step` atomically, then remove all but the newest `keep` and the `protect`ed steps; returns its path.
+    """Write the checkpoint of `step` atomically and return its path. Keeps the newest `keep` and those in `protect`.
 
-    `tensors` maps a group (the file's name: `model`, `optimizer`) to tensors of any device, dtype and stride; tied tensors are written
-    once for every name. `state` must be JSON. Checkpoints newer than `step` are neither counted nor removed.
-    With `world` each of its processes has a part of the tensors, and must call this.
-    Raises UserError when the disk refuses (earlier checkpoints intact, nothing left behind), NonFiniteError for a NaN or infinity.
+    `tensors` maps a group (the file's name: `model`, `optimizer`) to tensors of any device, dtype and stride; tied
+    tensors are written once per name. `state` must be JSON. Checkpoints newer than `step` are neither counted nor
+    removed. With `world`, the tensors are sharded, and every process must call this.
+
+    Raises UserError on a disk error (earlier checkpoints stay intact and nothing is left behind), and NonFiniteError
+    for a NaN or infinity.
     """
     if keep < 1:
         raise ValueError(f"keep must be at least 1, not {keep}")
@@ -107,9 +111,14 @@ def save(
                 root.mkdir(parents=True, exist_ok=True)
                 shutil.rmtree(temporary, ignore_errors=True)
                 temporary.mkdir()
-            files = _write_tensors(temporary, tensors) if world is None else _write_parts(temporary, tensors, world)
+            if world is None:
+                files = _write_tensors(temporary, tensors)
+                extra = {}
+            else:
+                files = _write_parts(temporary, tensors, world)
+                extra = {"groups": list(tensors)}
             if first:
-                _write_manifest(temporary, step, files, state_bytes, {} if world is None else {"groups": list(tensors)})
+                _write_manifest(temporary, step, files, state_bytes, extra)
                 _move_into_place(temporary, final)
         except BaseException:
             if first:
@@ -121,9 +130,9 @@ def save(
 
 
 def load(path: Path, *, verify: bool = True) -> Checkpoint:
-    """The checkpoint in directory `path`, every byte of it verified. Raises UserError when it is absent, torn or altered.
+    """Load the checkpoint in `path` and verify every byte. Raises UserError if it is missing, incomplete or altered.
 
-    `verify` is False where another process has read every byte already.
+    Pass `verify=False` if another process has already verified it.
     """
     with explained("reading the checkpoint", path):
         manifest = _manifest(path, verify)
@@ -135,28 +144,30 @@ def load(path: Path, *, verify: bool = True) -> Checkpoint:
 
 
 def read_state(path: Path) -> dict[str, Any]:
-    """The state in the directory of a checkpoint. Release a55290e kept the position in the data apart from the phase of an online run."""
+    """Read a checkpoint's state, converting that of release a55290e, which kept the data cursor outside `online`."""
     state: dict[str, Any] = json.loads((path / STATE).read_bytes())
     if not {"cursor", "progress"} <= state.keys():
         return state
-    position = state["cursor"] if "online" not in state else {**state["online"], "cursor": state["cursor"]}
+    position = state["cursor"]
+    if "online" in state:
+        position = {**state["online"], "cursor": state["cursor"]}
     progress = {name: value for name, value in state["progress"].items() if name != "stopped_early"}
     return {"source": position, "progress": progress, "rng": state["rng"]}
 
 
 def load_latest(root: Path) -> Checkpoint | None:
-    """The newest checkpoint under `root` that verifies, with the `problems` of those passed over; None when there is none at all.
+    """Load the newest valid checkpoint under `root`, with the `problems` of skipped ones, or None if there is none.
 
-    Raises UserError when there are checkpoints and every one is broken: starting afresh is then the user's decision.
+    Raises UserError if all existing checkpoints are broken: starting over is then the user's decision.
     """
     problems: list[str] = []
     for _, path in sorted(_step_directories(root), reverse=True):
         try:
-            found = load(path)
+            checkpoint = load(path)
         except UserError as error:
             problems.append(error.message)
             continue
-        return Checkpoint(found.step, found.path, found.state, found.groups, tuple(problems))
+        return Checkpoint(checkpoint.step, checkpoint.path, checkpoint.state, checkpoint.groups, tuple(problems))
     if problems:
         fix = "Restore this directory from a backup, or train again into another output."
         raise UserError(t("no checkpoint can be used: {problems}", listed(problems, "; ")), where=str(root), fix=fix)
@@ -164,15 +175,21 @@ def load_latest(root: Path) -> Checkpoint | None:
 
 
 def recover(root: Path) -> Checkpoint | None:
-    """`load_latest` for the process that holds the run: removes incomplete saves, and renames broken checkpoints that are newer than the
-    returned one to `broken-...`, so that they are not used again."""
+    """Clean up after a crash and load the latest checkpoint. Only for the process that holds the run's lock.
+
+    Removes incomplete saves, and renames broken checkpoints newer than the returned one to `broken-...`, so that they
+    are not used again.
+    """
     with explained("removing incomplete checkpoints", root):
         for path in _children(root):
             if path.name.startswith(_TEMPORARY):
                 shutil.rmtree(path)
             elif path.name.startswith(_REPLACED):
                 original = root / path.name.removeprefix(_REPLACED)
-                shutil.rmtree(path) if original.exists() else os.rename(path, original)
+                if original.exists():
+                    shutil.rmtree(path)
+                else:
+                    os.rename(path, original)
         checkpoint = load_latest(root)
         if checkpoint and checkpoint.problems:
             for step, path in _step_directories(root):
@@ -186,7 +203,7 @@ def recover(root: Path) -> Checkpoint | None:
 
 
 def rng_state() -> dict[str, Any]:
-    """The state of every global random generator (Python, NumPy, torch on the CPU and on GPUs) as JSON."""
+    """Return the state of every global RNG (Python, NumPy, torch on the CPU and on GPUs) as JSON data."""
     version, words, gauss = random.getstate()
     numpy_state: dict[str, Any] = dict(np.random.get_state(legacy=False))
     numpy_state["state"] = {"key": numpy_state["state"]["key"].tolist(), "pos": numpy_state["state"]["pos"]}
@@ -199,7 +216,7 @@ def rng_state() -> dict[str, Any]:
 
 
 def restore_rng(state: Mapping[str, Any]) -> None:
-    """Restore what `rng_state` returned; GPUs that do not exist now are skipped."""
+    """Restore what `get_rng_state` returned. GPUs that no longer exist are skipped."""
     version, words, gauss = state["python"]
     random.setstate((version, tuple(words), gauss))
     key = np.asarray(state["numpy"]["state"]["key"], dtype=np.uint32)
@@ -211,7 +228,7 @@ def restore_rng(state: Mapping[str, Any]) -> None:
 
 
 def _generators(kind: str) -> Sequence[torch.Generator]:
-    """The global random generators of a kind of GPU, one for each that exists."""
+    """Return the global RNG of each GPU of this device type."""
     gpu = torch.get_device_module(kind)
     if not gpu.is_available():
         return ()
@@ -227,9 +244,9 @@ Files = dict[str, dict[str, Any]]
 
 
 def _write_tensors(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]]) -> Files:
-    """A file for each group, written straight from the tensors.
+    """Write one file per group, directly from the tensors.
 
-    `torch.distributed.checkpoint`, which `_write_parts` uses, copies them first: that takes twice their size of memory, and twice the time.
+    `torch.distributed.checkpoint`, which `_write_sharded` uses, copies them first, which doubles memory and time.
     """
     sealed: dict[str, Future[dict[str, Any]]] = {}
     with ThreadPoolExecutor(1) as pool:  # a file is synced and hashed while the next one is written
@@ -238,26 +255,26 @@ def _write_tensors(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]])
             _write_group(path, named)
             failpoint(f"checkpoint.{path.name}")
             sealed[path.name] = pool.submit(_seal, path)
-    return {name: one.result() for name, one in sealed.items()}
+    return {name: future.result() for name, future in sealed.items()}
 
 
 def _write_parts(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]], world: Processes) -> Files:
-    """A file for each process, with its parts of all groups."""
-    world.share(None)  # the directory is there
+    """Write one file per process, with its shards of all groups."""
+    world.share(None)  # wait until the directory exists
     write_shards(directory, tensors)
     failpoint("checkpoint.shard")
-    own = sorted(directory.glob(f"{PREFIX}*"))[world.rank :: world.size]
-    sealed = world.gather({path.name: _seal(path) for path in own})
-    return {name: facts for files in sealed for name, facts in files.items()}
+    assigned = sorted(directory.glob(f"{PREFIX}*"))[world.rank :: world.size]
+    sealed = world.gather({path.name: _seal(path) for path in assigned})
+    return {name: digest for files in sealed for name, digest in files.items()}
 
 
-def _write_manifest(directory: Path, step: int, files: Files, state: bytes, more: Mapping[str, Any]) -> None:
+def _write_manifest(directory: Path, step: int, files: Files, state: bytes, extra: Mapping[str, Any]) -> None:
     """Write the state, and last of all the manifest."""
     (directory / STATE).write_bytes(state)
     failpoint(f"checkpoint.{STATE}")
     files = {**files, STATE: _seal(directory / STATE)}
     failpoint("checkpoint.before_manifest")
-    (directory / MANIFEST).write_bytes(_to_json({"format": FORMAT, "step": step, "files": files, **more}))
+    (directory / MANIFEST).write_bytes(_to_json({"format": FORMAT, "step": step, "files": files, **extra}))
     failpoint("checkpoint.after_manifest")
     sync_file(directory / MANIFEST)
     sync_directory(directory)
@@ -271,7 +288,7 @@ def _seal(path: Path) -> dict[str, Any]:
 def _move_into_place(temporary: Path, final: Path) -> None:
     replaced = final.with_name(f"{_REPLACED}{final.name}")
     failpoint("checkpoint.before_rename")
-    if final.exists():  # a directory cannot be renamed over a full one
+    if final.exists():  # a directory cannot be renamed over a non-empty one
         shutil.rmtree(replaced, ignore_errors=True)
         os.rename(final, replaced)
         failpoint("checkpoint.replacing")
@@ -306,23 +323,24 @@ def _write_group(path: Path, named: Mapping[str, Tensor]) -> None:
     seen: set[int] = set()
     plain: dict[str, Tensor] = {}
     for name, tensor in named.items():
-        one = tensor.detach().contiguous()
-        plain[name] = one.clone() if one.data_ptr() in seen else one
-        seen.add(one.data_ptr())
+        contiguous = tensor.detach().contiguous()
+        plain[name] = contiguous.clone() if contiguous.data_ptr() in seen else contiguous
+        seen.add(contiguous.data_ptr())
     save_file(plain, path)
     let_others_read(path)
 
 
+def _find_nonfinite(tensors: Mapping[str, Mapping[str, Tensor]]) -> str | None:
+    """Return a description of the first tensor that has a NaN or infinity, or None."""
+    for group, named in tensors.items():
+        for name, tensor in named.items():
+            if not _is_finite(tensor):
+                return f"{group}: tensor {name}"
+    return None
+
+
 def _refuse_nonfinite(tensors: Mapping[str, Mapping[str, Tensor]], world: Processes | None) -> None:
-    bad = next(
-        (
-            f"{group}: tensor {name}"
-            for group, named in tensors.items()
-            for name, t in named.items()
-            if not _is_finite(t)
-        ),
-        None,
-    )
+    bad = _find_nonfinite(tensors)
     if world is not None:
         bad = next(filter(None, world.gather(bad)), None)
     if bad:
@@ -333,15 +351,19 @@ def _is_finite(tensor: Tensor) -> bool:
     plain = local(tensor.detach())
     if not plain.is_floating_point() or plain.numel() == 0:
         return True
-    plain = plain.float() if plain.element_size() == 1 else plain  # float8 has no aminmax
-    return bool(
-        torch.stack(torch.aminmax(plain)).isfinite().all()
-    )  # unlike a sum it cannot overflow, and it copies nothing
+    if plain.element_size() == 1:  # float8 has no aminmax
+        plain = plain.float()
+    # Unlike a sum, aminmax cannot overflow, and it copies nothing.
+    return bool(torch.stack(torch.aminmax(plain)).isfinite().all())
+
+
+def _broken_checkpoint(path: Path, why: str) -> UserError:
+    return UserError(t("broken checkpoint: {why}", why), where=str(path))
 
 
 def _manifest(path: Path, verify: bool) -> dict[str, Any]:
-    def broken(why: str) -> UserError:
-        return UserError(t("broken checkpoint: {why}", why), where=str(path))
+    """Read a checkpoint's manifest and check the sizes of its files and, with `verify`, their hashes."""
+    broken = partial(_broken_checkpoint, path)
 
     name = _STEP.fullmatch(path.name)
     try:
@@ -361,15 +383,20 @@ def _manifest(path: Path, verify: bool) -> dict[str, Any]:
     for file, (size, _) in expected.items():
         if not (path / file).is_file():
             raise broken(t("{file} is missing", file))
-        if (actual := (path / file).stat().st_size) != size:
+        actual = (path / file).stat().st_size
+        if actual != size:
             raise broken(t("{file} has {given} bytes, not {size}", file, actual, size))
-    with ThreadPoolExecutor(8) as pool:
-        for file, digest in zip(
-            expected, pool.map(lambda file: sha256_of(path / file), expected if verify else ()), strict=verify
-        ):
-            if digest != expected[file][1]:
-                raise broken(t("{file} was altered (its SHA-256 differs)", file))
+    if verify:
+        _verify_hashes(path, {file: digest for file, (_, digest) in expected.items()})
     return manifest
+
+
+def _verify_hashes(path: Path, expected: Mapping[str, str]) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        digests = pool.map(sha256_of, [path / file for file in expected])
+        for file, digest in zip(expected, digests, strict=True):
+            if digest != expected[file]:
+                raise _broken_checkpoint(path, t("{file} was altered (its SHA-256 differs)", file))
 
 
 def _children(root: Path) -> list[Path]:
@@ -377,11 +404,12 @@ def _children(root: Path) -> list[Path]:
 
 
 def _step_directories(root: Path) -> list[tuple[int, Path]]:
-    return [(int(match[1]), path) for path in _children(root) if (match := _STEP.fullmatch(path.name))]
+    matches = ((_STEP.fullmatch(path.name), path) for path in _children(root))
+    return [(int(match[1]), path) for match, path in matches if match]
 
 
 def _to_json(value: Mapping[str, Any]) -> bytes:
-    """Raises TypeError or ValueError for what would come back as something else: integer keys, NaN, objects."""
+    """Encode as JSON. Raises TypeError or ValueError for what would not round-trip: integer keys, NaN, objects."""
     _refuse_other_keys(value)
     return json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
 

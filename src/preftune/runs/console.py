@@ -1,4 +1,4 @@
-"""Where progress and notices are printed: in the terminal on stderr, in a notebook in the cell's output. No torch."""
+"""Consoles for progress and notices: stderr in a terminal, the cell's output in a notebook. Does not import torch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from preftune.language import Message, spoken
 
 
 class SpeakingConsole(Console):
-    """Translates texts as it prints them; in the cells of tables only messages, since names stand there too."""
+    """A console that translates what it prints. In table cells it translates only messages, since cells hold names."""
 
     def print(self, *objects: Any, **options: Any) -> None:
         super().print(*map(_in_words, objects), **options)
@@ -22,37 +22,37 @@ class SpeakingConsole(Console):
         return super().status(_in_words(status), **options)
 
 
-def _in_words(thing: Any) -> Any:
-    if isinstance(thing, str):
-        return spoken(thing)
-    if isinstance(thing, Table):
-        thing.title, thing.caption = _in_words(thing.title), _in_words(thing.caption)
-        for column in thing.columns:
+def _in_words(renderable: Any) -> Any:
+    if isinstance(renderable, str):
+        return spoken(renderable)
+    if isinstance(renderable, Table):
+        renderable.title, renderable.caption = _in_words(renderable.title), _in_words(renderable.caption)
+        for column in renderable.columns:
             column.header = _in_words(column.header)
             column._cells = [spoken(cell) if isinstance(cell, Message) else cell for cell in column._cells]
-    return thing
+    return renderable
 
 
 def progress_console() -> Console:
-    """The console for progress and notices."""
-    if in_notebook():  # plain lines: a notebook marks stderr red, and makes a block of its own of every rich line
+    """Return the console for progress and notices."""
+    if in_notebook():  # plain lines: a notebook shows stderr in red, and puts every rich line in a separate block
         return SpeakingConsole(file=sys.stdout, force_jupyter=False, force_terminal=False, highlight=False)
     return SpeakingConsole(stderr=True, highlight=False)
 
 
 def results_console(*, highlight: bool = True, markup: bool = True) -> Console:
-    """The console for tables and other results that people read. Names that people chose need `markup` to be off."""
+    """Return the console for tables and other results. Turn `markup` off to print user-chosen names."""
     return SpeakingConsole(highlight=highlight, markup=markup)
 
 
 def in_notebook() -> bool:
-    """Whether this is a cell of a notebook (Jupyter, Colab, VS Code), and no terminal."""
+    """Return whether this runs in a notebook (Jupyter, Colab, VS Code) rather than a terminal."""
     ipython = sys.modules.get("IPython")
     return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
 def notebook_line() -> Callable[[str], None]:
-    """A new line in the cell's output. The returned function replaces its text."""
+    """Add a line to the cell's output, and return a function that replaces its text."""
     from IPython.display import display
 
     handle = display({"text/plain": ""}, raw=True, display_id=True)

@@ -1,4 +1,4 @@
-"""The device and number format that a command computes with."""
+"""Device and precision selection (CPU, CUDA, XPU, MPS; fp32, bf16), device memory, and seeding."""
 
 from __future__ import annotations
 
@@ -16,19 +16,20 @@ from preftune.errors import UserError
 from preftune.language import t
 
 GPUS = ("cuda", "xpu", "mps")
-"""PyTorch's names for GPUs of NVIDIA and AMD, of Intel, and of Apple."""
+"""PyTorch's device types for NVIDIA and AMD GPUs, Intel GPUs, and Apple GPUs."""
 CPU = torch.device("cpu")
 VARIABLE = "PREFTUNE_DEVICE"
-"""The environment variable that says what `auto` means."""
+"""The environment variable that sets what `device=auto` means."""
 PRECISION_VARIABLE = "PREFTUNE_PRECISION"
 """The environment variable that sets what `precision=auto` means, instead of the hardware."""
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
 
 
 def find_device(wanted: str = "auto") -> torch.device:
-    """`wanted` is auto, cpu, or a kind of GPU. Raises UserError for a GPU that is not there.
+    """Resolve `wanted` (auto, cpu or a GPU type) to a device. Raises UserError if that GPU is not available.
 
-    auto takes a GPU where there is one. One of Intel or Apple must give the CPU's numbers first: their kernels are young.
+    auto prefers a GPU. An Intel or Apple GPU must first reproduce the CPU's results, because their kernels are
+    immature.
     """
     where = "device"
     if wanted == "auto" and VARIABLE in os.environ:
@@ -39,33 +40,35 @@ def find_device(wanted: str = "auto") -> torch.device:
             where=where,
             fix=t("Choose from auto, cpu, {gpus}.", ", ".join(GPUS)),
         )
-    place = {kind: torch.device(kind, 0 if kind == "mps" else int(os.environ.get("LOCAL_RANK", 0))) for kind in GPUS}
+    devices = {kind: torch.device(kind, 0 if kind == "mps" else int(os.environ.get("LOCAL_RANK", 0))) for kind in GPUS}
     usable = [kind for kind in GPUS if torch.get_device_module(kind).is_available()]
     if "mps" in usable and int(os.environ.get("WORLD_SIZE", 1)) > 1:
-        usable.remove("mps")  # PyTorch has no messages between processes on it
+        usable.remove("mps")  # torch.distributed does not support it
     if wanted == "auto":
-        return next((place[kind] for kind in usable if kind == "cuda" or computes_right(place[kind])), CPU)
-    if wanted != "cpu" and wanted not in usable:
+        return next((devices[kind] for kind in usable if kind == "cuda" or computes_right(devices[kind])), CPU)
+    if wanted == "cpu":
+        return CPU
+    if wanted not in usable:
         raise UserError(
             t("there is no {wanted} device here", wanted.upper()), where=where, fix="Use device=auto or device=cpu."
         )
-    return CPU if wanted == "cpu" else place[wanted]
+    return devices[wanted]
 
 
 @functools.cache
 def computes_right(device: torch.device) -> bool:
-    """Whether a small layer, its gradients and a step of AdamW give the CPU's numbers on this device."""
+    """Return whether a small layer, its gradients and an AdamW step match the CPU's results on this device."""
 
-    def results(place: torch.device) -> list[Tensor]:
-        draw = torch.Generator().manual_seed(0)
+    def results(target: torch.device) -> list[Tensor]:
+        generator = torch.Generator().manual_seed(0)
         x, weight, head = (
-            torch.randn(size, generator=draw).to(place).requires_grad_()
+            torch.randn(size, generator=generator).to(target).requires_grad_()
             for size in ((1, 4, 24, 16), (16, 16), (99, 16))
         )
-        seen = torch.ones(24, 24, dtype=torch.bool).tril().to(place)
-        attended = F.scaled_dot_product_attention(x @ weight, x, F.silu(x), attn_mask=seen)
+        causal_mask = torch.ones(24, 24, dtype=torch.bool).tril().to(target)
+        attended = F.scaled_dot_product_attention(x @ weight, x, F.silu(x), attn_mask=causal_mask)
         states = (attended * torch.rsqrt(attended.square().mean(-1, keepdim=True) + 1e-5)).flatten(0, 2)
-        targets = torch.arange(96).to(place)
+        targets = torch.arange(96).to(target)
         logprobs = torch.log_softmax(states @ head.T, -1).gather(1, targets[:, None])
         logprobs.mean().backward()
         torch.optim.AdamW([weight], lr=0.1, fused=True).step()
@@ -77,16 +80,16 @@ def computes_right(device: torch.device) -> bool:
 
     try:
         return all(
-            torch.allclose(ours.cpu(), right, rtol=1e-3, atol=1e-4)
-            for ours, right in zip(results(device), results(CPU), strict=True)
+            torch.allclose(actual.cpu(), expected, rtol=1e-3, atol=1e-4)
+            for actual, expected in zip(results(device), results(CPU), strict=True)
         )
-    except (RuntimeError, TypeError, NotImplementedError):  # an operation that PyTorch lacks there
+    except (RuntimeError, TypeError, NotImplementedError):  # an operation is not implemented on this device
         return False
 
 
 @functools.cache
 def exact_device(device: torch.device) -> torch.device:
-    """The device, or the CPU for a device without float64, as Apple's: losses and cumulative probabilities need it."""
+    """Return `device`, or the CPU if it lacks float64 (as MPS does), which losses and cumulative probabilities need."""
     try:
         torch.ones(2, device=device).double().sum()
     except (RuntimeError, TypeError):
@@ -97,7 +100,8 @@ def exact_device(device: torch.device) -> torch.device:
 def compute_dtype(precision: str, device: torch.device) -> torch.dtype:
     """Return the dtype of matrix products for `precision`: fp32, bf16 or auto.
 
-    auto follows `PREFTUNE_PRECISION` if it is set, and the hardware otherwise. Raises UserError for an unknown value of the variable.
+    auto follows `PREFTUNE_PRECISION` if it is set, and the hardware otherwise. Raises UserError for an unknown value of
+    the variable.
     """
     if precision == "auto":
         precision = os.environ.get(PRECISION_VARIABLE) or "auto"
@@ -113,12 +117,12 @@ def compute_dtype(precision: str, device: torch.device) -> torch.dtype:
 
 
 def detect_dtype(device: torch.device) -> torch.dtype:
-    """Return bf16 if the hardware supports it natively (AMX, AVX512-BF16, Ampere and later, Intel GPUs), otherwise fp32."""
+    """Return bf16 if the hardware supports it natively (AMX, AVX512-BF16, Ampere or later, Intel GPUs), else fp32."""
     if device.type == "cuda":
         return torch.bfloat16 if torch.cuda.get_device_capability(device) >= (8, 0) else torch.float32
     if device.type == "xpu":
         return torch.bfloat16 if torch.xpu.is_bf16_supported(including_emulation=False) else torch.float32
-    if device.type == "mps":  # products in bf16 are no faster there
+    if device.type == "mps":  # matrix products in bf16 are no faster there
         return torch.float32
     cpu = Path("/proc/cpuinfo")
     flags = cpu.read_text() if cpu.exists() else ""
@@ -126,7 +130,7 @@ def detect_dtype(device: torch.device) -> torch.dtype:
 
 
 def about_products(precision: str, device: torch.device) -> list[str]:
-    """A line about an older GPU, where `auto` means fp32."""
+    """Return a notice if `auto` falls back to fp32 on an older GPU, otherwise an empty list."""
     if precision != "auto" or device.type != "cuda" or compute_dtype(precision, device) != torch.float32:
         return []
     if detect_dtype(device) != torch.float32:  # the environment asked for fp32
@@ -136,20 +140,21 @@ def about_products(precision: str, device: torch.device) -> list[str]:
 
 
 def memory(device: torch.device) -> tuple[int, int]:
-    """Bytes of a device's memory that are free for tensors, and all that this process may use. Of a CPU's both are all."""
+    """Return the free and the total bytes of device memory for this process. On a CPU, both are the total."""
     if device.type == "mps":
-        whole = torch.mps.recommended_max_memory()
-        return whole - torch.mps.driver_allocated_memory(), whole
+        total = torch.mps.recommended_max_memory()
+        return total - torch.mps.driver_allocated_memory(), total
     if device.type in GPUS:
         gpu = torch.get_device_module(device)
         try:
-            free, whole = gpu.mem_get_info(device)
-        except RuntimeError:  # Intel's integrated GPUs do not say; they share the machine's memory
-            whole = gpu.get_device_properties(device).total_memory
-            return whole - gpu.memory_allocated(device), whole
-        return free + gpu.memory_reserved(device) - gpu.memory_allocated(device), whole  # PyTorch keeps what was freed
-    whole = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // int(os.environ.get("LOCAL_WORLD_SIZE", 1))
-    return whole, whole
+            free, total = gpu.mem_get_info(device)
+        except RuntimeError:  # Intel's integrated GPUs share the host's memory and do not report it
+            total = gpu.get_device_properties(device).total_memory
+            return total - gpu.memory_allocated(device), total
+        # Memory in PyTorch's caching allocator counts as free.
+        return free + gpu.memory_reserved(device) - gpu.memory_allocated(device), total
+    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    return total, total
 
 
 def seed_everything(seed: int) -> None:

@@ -1,4 +1,4 @@
-"""The processes of a run: one, or several under torchrun. Each computes a part of every step."""
+"""Data parallelism with `torch.distributed`: process group, collectives, gradient all-reduce and failure detection."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from preftune.runs.signals import Stopped
 S = TypeVar("S")
 T = TypeVar("T")
 PATIENCE = timedelta(hours=4)
-"""How long a process waits for the others, for instance while the first writes the model. One that died ends the wait at once."""
+"""How long a process waits for the others, for example while rank 0 saves. A dead process ends the wait at once."""
 BACKENDS = {"cuda": "nccl", "xpu": "xccl"}
-"""What sends messages between GPUs."""
+"""The communication backend for each GPU type."""
 SMALL = 2**20
-"""Gradients with fewer numbers are summed together: an adapter has hundreds of them, and each sum of its own would be a message."""
+"""Gradients with fewer elements are all-reduced in one bucket: a LoRA adapter has hundreds of them."""
 
 
 def require_one_process(what: str) -> None:
@@ -41,21 +41,21 @@ def require_one_process(what: str) -> None:
 
 
 def _local_store(rank: int, size: int) -> dist.TCPStore:
-    """Where the processes of one machine find each other. PyTorch's own listens on all interfaces of the machine."""
+    """Create a rendezvous store that listens only on loopback. PyTorch's default listens on all interfaces."""
     address, port = "127.0.0.1", int(os.environ["MASTER_PORT"])
     listening = socket.create_server((address, port)).detach() if rank == 0 else None
     return dist.TCPStore(address, port, size, rank == 0, PATIENCE, master_listen_fd=listening)
 
 
 def require_groups(sequence_parallel: int, processes: int, fix: str) -> None:
-    """Raise UserError if the processes cannot be divided into groups that share each text."""
+    """Raise UserError if the number of processes is not a multiple of `sequence_parallel`."""
     if processes % sequence_parallel:
         what = t("{n} processes are to share each text, and there are {all} in all", sequence_parallel, processes)
         raise UserError(what, where="sequence_parallel", fix=fix)
 
 
 def _sequence_group(size: int) -> SequenceGroup | None:
-    """This process's group among those of `size` neighbours each."""
+    """Split the processes into sequence-parallel groups of `size` consecutive ranks, and return this one's group."""
     if size == 1:
         return None
     group, _ = dist.new_subgroups(size, timeout=PATIENCE)
@@ -64,84 +64,87 @@ def _sequence_group(size: int) -> SequenceGroup | None:
 
 @dataclass(frozen=True)
 class Processes:
-    """This process among all of the run, and its device."""
+    """This process's rank, world size and device, with the collective operations of the run."""
 
     device: torch.device
     rank: int = 0
     size: int = 1
     peers: Peers | None = None
     sequence: SequenceGroup | None = None
-    """The processes that share each row of tokens with this one; None: each has rows of its own."""
+    """The sequence-parallel group that shares each row of tokens with this process, if any."""
 
     @staticmethod
     def join(device: str = "auto", sequence_parallel: int = 1) -> Processes:
-        """Join the process group of torchrun, if there is one. `device` is auto, cpu or a kind of GPU.
+        """Join torchrun's process group, if there is one. `device` is auto, cpu or a GPU type.
 
-        So many processes share each row of tokens. Raises UserError if their number does not fit.
+        Groups of `sequence_parallel` processes share each row of tokens. Raises UserError if that does not divide the
+        world size.
         """
-        place = find_device(device)
-        if place.type in BACKENDS:
-            torch.get_device_module(place).set_device(place)
+        resolved = find_device(device)
+        if resolved.type in BACKENDS:
+            torch.get_device_module(resolved).set_device(resolved)
         size = int(os.environ.get("WORLD_SIZE", 1))
         fix = t(
             "Start it with `torchrun --nproc-per-node {n} -m preftune train ...`, or a multiple.", sequence_parallel
         )
         require_groups(sequence_parallel, size, fix)
         if size == 1:
-            return Processes(place)
-        if dist.is_initialized():  # by a run that this one is a part of
-            return Processes(place, dist.get_rank(), size, sequence=_sequence_group(sequence_parallel))
-        backend, known = BACKENDS.get(place.type, "gloo"), os.environ
-        if known["MASTER_ADDR"] == "127.0.0.1" and "TORCHELASTIC_USE_AGENT_STORE" not in known:
-            rank = int(known["RANK"])
+            return Processes(resolved)
+        if dist.is_initialized():  # by an enclosing run
+            return Processes(resolved, dist.get_rank(), size, sequence=_sequence_group(sequence_parallel))
+        backend = BACKENDS.get(resolved.type, "gloo")
+        environment = os.environ
+        if environment["MASTER_ADDR"] == "127.0.0.1" and "TORCHELASTIC_USE_AGENT_STORE" not in environment:
+            rank = int(environment["RANK"])
             dist.init_process_group(
                 backend, timeout=PATIENCE, store=_local_store(rank, size), rank=rank, world_size=size
             )
         else:
             dist.init_process_group(backend, timeout=PATIENCE)
-        world = Processes(place, dist.get_rank(), size, sequence=_sequence_group(sequence_parallel))
+        world = Processes(resolved, dist.get_rank(), size, sequence=_sequence_group(sequence_parallel))
         return replace(world, peers=Peers(world.rank, size, world.share))
 
     @property
     def first(self) -> bool:
-        """Whether this is the process that writes files."""
+        """Whether this is the main process (rank 0), which writes files."""
         return self.rank == 0
 
     @property
     def batches(self) -> tuple[int, int]:
-        """Over how many processes, or groups of them, the micro-batches are divided, and which of these this is."""
-        together = self.sequence.size if self.sequence else 1
-        return self.size // together, self.rank // together
+        """The data-parallel world size and rank. A sequence-parallel group counts as one."""
+        group_size = self.sequence.size if self.sequence else 1
+        return self.size // group_size, self.rank // group_size
 
     @property
     def counts(self) -> bool:
-        """Whether a loss counts here: of the processes that share a row, in the first."""
+        """Whether this process's loss counts: in a sequence-parallel group, only that of the first does."""
         return self.sequence is None or self.sequence.rank == 0
 
     def sum_gradients(self, parameters: Iterable[Tensor]) -> None:
-        """Sum gradients over the processes in place; a process without a micro-batch adds zeros.
+        """All-reduce (sum) the gradients in place. A process without a micro-batch contributes zeros.
 
-        A parameter without a gradient in any process gets none, as in a run of one process: the optimizer then leaves it alone.
-        For models of which every process has a whole copy: with `shard: none`, and in 4 bits, which `fully_shard` cannot divide.
+        A parameter with no gradient in any process keeps none, as in a single-process run, so the optimizer skips it.
+        This is for replicated models: `shard: none`, and 4-bit models, which `fully_shard` cannot shard.
         """
         if self.size == 1:
             return
-        parameters, small = list(parameters), list[Tensor]()
+        parameters = list(parameters)
+        small: list[Tensor] = []
         used = torch.tensor([float(parameter.grad is not None) for parameter in parameters], device=self.device)
-        waiting = []
+        pending = []
         for parameter in parameters:
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
             if parameter.numel() < SMALL:
                 small.append(parameter)
             else:
-                waiting.append(dist.all_reduce(parameter.grad, async_op=True))
-        joined = torch.cat([used, *(parameter.grad.flatten() for parameter in small if parameter.grad is not None)])
-        waiting.append(dist.all_reduce(joined, async_op=True))
-        used, *gradients = joined.split([len(parameters), *(parameter.numel() for parameter in small)])
+                pending.append(dist.all_reduce(parameter.grad, async_op=True))
+        bucket = torch.cat([used, *(parameter.grad.flatten() for parameter in small if parameter.grad is not None)])
+        pending.append(dist.all_reduce(bucket, async_op=True))
+        used, *gradients = bucket.split([len(parameters), *(parameter.numel() for parameter in small)])
         for parameter, gradient in zip(small, gradients, strict=True):
             parameter.grad = gradient.view_as(parameter)
-        for work in waiting:
+        for work in pending:
             if work is not None:
                 work.wait()
         for parameter, processes in zip(parameters, used.tolist(), strict=True):
@@ -153,21 +156,21 @@ class Processes:
         if self.size == 1:
             return numbers
         total: dict[str, float] = {}
-        for one in self.gather(numbers):
-            for name, value in one.items():
+        for process_numbers in self.gather(numbers):
+            for name, value in process_numbers.items():
                 total[name] = total.get(name, 0.0) + value
         return dict(sorted(total.items()))
 
     def gather(self, value: T) -> list[T]:
-        """The value of every process, in their order."""
+        """All-gather `value`, in rank order."""
         if self.size == 1:
             return [value]
-        everyone: list[Any] = [None] * self.size
-        dist.all_gather_object(everyone, value)
-        return everyone
+        gathered: list[Any] = [None] * self.size
+        dist.all_gather_object(gathered, value)
+        return gathered
 
     def share(self, value: Any) -> Any:
-        """The value that the first process has."""
+        """Broadcast the main process's `value`."""
         if self.size == 1:
             return value
         box = [value]
@@ -175,7 +178,7 @@ class Processes:
         return box[0]
 
     def share_result(self, make: Callable[[], T]) -> T:
-        """What `make` returns in the first process, where alone it is called; its UserError is raised in all."""
+        """Call `make` in the main process only and broadcast its result. Its UserError is raised in all processes."""
         if self.size == 1:
             return make()
         result: Any = None
@@ -190,60 +193,66 @@ class Processes:
         return result
 
     def own_file(self, path: Path) -> Path:
-        """The path; with several processes one of this process's own beside it."""
-        return path if self.size == 1 else path.with_name(f"{path.stem}-{self.rank}-of-{self.size}{path.suffix}")
+        """Return `path`, or a per-rank file next to it if there are several processes."""
+        if self.size == 1:
+            return path
+        return path.with_name(f"{path.stem}-{self.rank}-of-{self.size}{path.suffix}")
 
     def part(self, items: Sequence[S]) -> Sequence[S]:
-        """This process's consecutive part of the items."""
+        """Return this process's contiguous share of `items`."""
         start, end = (len(items) * rank // self.size for rank in (self.rank, self.rank + 1))
         return items[start:end]
 
     def gather_results(self, make: Callable[[], T]) -> list[T]:
-        """What `make` returns in each process; if one raises UserError or Stopped, all do."""
+        """Call `make` in every process and all-gather the results. If one raises UserError or Stopped, all do."""
         if self.size == 1:
             return [make()]
-        made: Any = None
+        result: Any = None
         try:
-            made = make()
+            result = make()
         except (UserError, Stopped) as error:
-            made = error
-        everyone = self.gather(made)
-        for other in everyone:
+            result = error
+        gathered = self.gather(result)
+        for other in gathered:
             if isinstance(other, UserError | Stopped):
                 raise other
-        return everyone
+        return gathered
 
     def spread(self, items: Sequence[S], make: Callable[[Sequence[S]], Sequence[T]]) -> list[T]:
-        """What `make(items)` returns, a value for each item. Each process makes its part, and all get everything."""
-        own = self.part(items)
-        return [value for part in self.gather_results(lambda: make(own) if own else []) for value in part]
+        """Compute `make(items)`, one value per item, by splitting the items across processes and all-gathering."""
+        local_items = self.part(items)
+        return [
+            value for part in self.gather_results(lambda: make(local_items) if local_items else []) for value in part
+        ]
 
     def any(self, flag: bool) -> bool:
-        """Whether the flag is true in any process."""
+        """Return whether `flag` is true in any process."""
         return self.sum_numbers({"flag": float(flag)})["flag"] > 0
 
     def leave(self, error: BaseException | None = None) -> None:
-        """End the process group, because everything is done or because of `error`."""
+        """Destroy the process group, after success or because of `error`."""
         if self.peers is None:
             return
         if isinstance(error, RuntimeError):
-            time.sleep(1)  # if another process died, `peers` says so and ends this one
+            time.sleep(1)  # if another process died, this lets the watchdog report it and end this one
         self.peers.leave(error if isinstance(error, Exception) else None)
         dist.destroy_process_group()
 
 
 GOODBYE, FAILED = b".", b"!"
-"""What a process sends before it ends: everything is done, or an error that it has printed."""
+"""What a process sends before it exits: it finished, or it has printed an error."""
 GRACE = 5.0
 """Seconds in which the other processes may end with the same error."""
 AGAIN = t("Run the same command again to continue from the last checkpoint.")
 
 
 class Peers:
-    """The other processes of a run, watched by a thread each. `share` gives every process the value of the first."""
+    """Watches the other processes of a run, with one thread each. `share` broadcasts a value from rank 0."""
 
     def __init__(self, rank: int, size: int, share: Callable[[Any], Any]) -> None:
-        self.rank, self.size, self._left = rank, size, False
+        self.rank = rank
+        self.size = size
+        self._left = False
         self._connections: dict[int, socket.socket] = {}
         address = os.environ.get("MASTER_ADDR", "127.0.0.1")
         token = secrets.token_bytes(16)
@@ -254,9 +263,9 @@ class Peers:
             while len(self._connections) < size - 1:
                 connection, _ = server.accept()
                 connection.settimeout(None)
-                told = _read(connection, 20)
-                if told[:16] == token:
-                    self._connections[int.from_bytes(told[16:])] = connection
+                handshake = _read(connection, 20)
+                if handshake[:16] == token:
+                    self._connections[int.from_bytes(handshake[16:])] = connection
             server.close()
         else:
             token, port = share(None)
@@ -265,20 +274,19 @@ class Peers:
             connection.sendall(token + rank.to_bytes(4))
             self._connections[0] = connection
         for other, connection in self._connections.items():
-            connection.setsockopt(
-                socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1
-            )  # a machine that lost its power closes nothing
+            # A machine that loses power does not close its connections.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             threading.Thread(target=self._watch, args=(other, connection), name=f"watch-{other}", daemon=True).start()
         atexit.register(self.leave)
 
     def leave(self, error: BaseException | None = None) -> None:
-        """Tell the others that this process ends, and whether an error is why."""
+        """Notify the other processes that this one is exiting, and whether it failed."""
         if self._left:
             return
         self._left = True
-        self._tell(GOODBYE if error is None else FAILED)
+        self._send_to_all(GOODBYE if error is None else FAILED)
 
-    def _tell(self, message: bytes) -> None:
+    def _send_to_all(self, message: bytes) -> None:
         for connection in self._connections.values():
             try:
                 connection.sendall(message)
@@ -292,7 +300,7 @@ class Peers:
         if message == FAILED:
             time.sleep(GRACE)
             self._end(t("Process {number} of {all} ended with an error, so this one ends too.", other + 1, self.size))
-        elif message:  # the first process says why it ends
+        elif message:  # rank 0 sent its reason for exiting
             self._end((message + _read(connection, 1000)).decode(errors="replace"))
         else:
             self._end(
@@ -308,7 +316,7 @@ class Peers:
         if self._left:
             return
         if self.rank == 0:
-            self._tell(why.encode())
+            self._send_to_all(why.encode())
         os.write(2, f"{why}\n".encode())
         os._exit(1)
 
@@ -316,15 +324,18 @@ class Peers:
 def _listen(address: str) -> socket.socket:
     try:
         return socket.create_server((address, 0))
-    except OSError:  # the name of a service, which is no address of this machine
+    except OSError:  # a service name that is not an address of this machine
         return socket.create_server(("", 0))
 
 
 def _read(connection: socket.socket, size: int) -> bytes:
-    """So many bytes, or fewer if the connection ends."""
+    """Receive `size` bytes, or fewer if the connection closes."""
     data = b""
     try:
-        while len(data) < size and (part := connection.recv(size - len(data))):
+        while len(data) < size:
+            part = connection.recv(size - len(data))
+            if not part:
+                break
             data += part
     except OSError:
         pass

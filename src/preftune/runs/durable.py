@@ -1,4 +1,4 @@
-"""Writes that survive a power cut, readable messages when they fail, locks, and places where a test can make them fail. No torch."""
+"""Atomic, crash-safe writes (fsync), I/O error messages, file locks, and failpoints. Does not import torch."""
 
 import errno
 import fcntl
@@ -41,19 +41,21 @@ def explained(doing: str, path: Path) -> Iterator[None]:
 
 
 def _system_error(error: SafetensorError) -> OSError:
-    """The operating system's error, which safetensors names only in its text."""
+    """Recover the OS error, which safetensors reports only in its message."""
     code = re.search(r"os error (\d+)", str(error))
-    return OSError(int(code[1]), os.strerror(int(code[1]))) if code else OSError(errno.EIO, str(error))
+    if not code:
+        return OSError(errno.EIO, str(error))
+    return OSError(int(code[1]), os.strerror(int(code[1])))
 
 
 def sha256_of(file: Path) -> str:
-    """The SHA-256 of a file."""
+    """Return the SHA-256 hex digest of a file."""
     with file.open("rb") as content:
         return hashlib.file_digest(content, "sha256").hexdigest()
 
 
 def is_locked(file: Path) -> bool:
-    """Whether a process holds this lock file."""
+    """Return whether a process holds this lock file."""
     try:
         with open(file, "rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -74,13 +76,13 @@ def sync_file(path: Path) -> None:
 
 
 def let_others_read(path: Path) -> None:
-    """Give a file the mode of any new one beside it: safetensors writes files that only their owner can read."""
-    new = path.with_name(f".tmp-mode-{path.name}")
+    """Give a file the permissions of a newly created one: safetensors writes files that only their owner can read."""
+    probe = path.with_name(f".tmp-mode-{path.name}")
     try:
-        new.touch()
-        path.chmod(new.stat().st_mode & 0o777)
+        probe.touch()
+        path.chmod(probe.stat().st_mode & 0o777)
     finally:
-        new.unlink(missing_ok=True)
+        probe.unlink(missing_ok=True)
 
 
 def sync_directory(path: Path) -> None:
@@ -88,10 +90,8 @@ def sync_directory(path: Path) -> None:
     try:
         sync_file(path)
     except OSError as error:
-        if error.errno not in (
-            errno.EINVAL,
-            errno.ENOTSUP,
-        ):  # some network file systems cannot, and need not, sync a directory
+        # Some network file systems cannot, and need not, sync a directory.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
             raise
 
 
@@ -117,17 +117,17 @@ def replace_file(path: Path, content: bytes) -> None:
 
 
 VARIABLE = "PREFTUNE_FAILPOINT"
-"""Where a test kills the process or makes its disk fail: `name:action[:nth]`.
+"""Fault injection: where a test kills the process or makes its disk fail, as `name:action[:nth]`.
 
-`action` is a signal sent to the process itself (`kill`, `term`, `int`) or `raise-` and an errno name (`raise-enospc`, `raise-eio`); `nth`
-counts from 1. Without the variable a failpoint only reads the environment.
+`action` is a signal sent to the process itself (`kill`, `term`, `int`) or `raise-` and an errno name (`raise-enospc`,
+`raise-eio`); `nth` counts from 1. Without the variable a failpoint only reads the environment.
 """
 
 _passed: Counter[str] = Counter()
 
 
 def failpoint(name: str) -> None:
-    """Fail here if the environment names this place."""
+    """Inject the configured failure if the environment names this failpoint."""
     wanted = os.environ.get(VARIABLE)
     if not wanted:
         return

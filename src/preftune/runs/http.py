@@ -1,4 +1,4 @@
-"""The one HTTP client: chat models, reward servers and vLLM are asked through it, from any thread."""
+"""The thread-safe HTTP client for chat models, reward servers and vLLM, with deadlines and retry backoff."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ import httpx2
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.manifest import without_secrets
+from preftune.runs.redaction import without_secrets
 
 KEY_OF_VLLM = "VLLM_API_KEY"
-"""Environment variable with the key of a vLLM server that runs already and wants one."""
+"""The environment variable with the API key of an already running vLLM server."""
 FIRST_PAUSE = 0.5
-"""Seconds before a question is asked again; each further time it is twice as long."""
+"""Seconds before the first retry. The delay doubles with each further failure."""
 LONGEST_PAUSE = 60.0
-"""Seconds between two requests to a busy server that does not say how long to wait."""
+"""The longest delay in seconds between retries, unless the server sends Retry-After."""
 CONNECT = 30.0
-"""Seconds for a connection."""
+"""Seconds allowed for connecting."""
 
 
 def _hide_secrets(record: logging.LogRecord) -> bool:
-    """The HTTP library logs addresses, which may hold keys."""
+    """Redact a log record: the HTTP library logs URLs, which may contain keys."""
     record.msg, record.args = without_secrets(record.getMessage()), ()
     return True
 
@@ -42,23 +42,23 @@ logging.getLogger(httpx2.__name__).addFilter(_hide_secrets)
 
 
 class Unreached(Exception):
-    """The server did not answer as one that works; it may later."""
+    """The request got no valid response. A retry may succeed."""
 
 
 class Away(Unreached):
-    """There is no connection to it."""
+    """No connection to the server could be made."""
 
 
 class Slow(Unreached):
-    """It did not answer in time."""
+    """The server did not respond in time."""
 
 
 class TooLong(Exception):
-    """Its answer has more bytes than anybody would read."""
+    """The response exceeds the size limit."""
 
 
 class Answer(NamedTuple):
-    """What a server said."""
+    """A server's response."""
 
     status: int
     data: bytes
@@ -67,25 +67,29 @@ class Answer(NamedTuple):
 
 @cache
 def _loop() -> asyncio.AbstractEventLoop:
-    """Runs all requests, in a thread of its own: a notebook's thread has a loop already, and only here a request has one deadline."""
+    """Return the event loop that runs all requests, in a background thread.
+
+    A notebook's thread already has a loop, and only asyncio gives a whole request a single deadline.
+    """
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="http", daemon=True).start()
     return loop
 
 
 class Caller:
-    """Asks the server at `address`: a URL, or a Unix socket as a path or unix:PATH. May be used by many threads.
+    """A thread-safe client for the server at `address`: a URL, or a Unix socket as a path or unix:PATH.
 
-    One that is `public` is asked through the proxies of HTTPS_PROXY, HTTP_PROXY, ALL_PROXY and NO_PROXY, unless it is on this machine.
+    A `public` server is reached through the proxies in HTTPS_PROXY, HTTP_PROXY, ALL_PROXY and NO_PROXY, unless it is on
+    this machine.
     """
 
     def __init__(self, address: str, *, public: bool = False, longest: float = math.inf) -> None:
         socket = None if "://" in address else address.removeprefix("unix:")
-        self._public, self._longest = public, longest
+        self._public = public
+        self._longest = longest
         host = urlsplit(address).hostname or ""
-        limits = httpx2.Limits(
-            max_connections=None, max_keepalive_connections=20 if public else 0
-        )  # vLLM may be started again
+        # No keep-alive for a private server, because vLLM may be restarted.
+        limits = httpx2.Limits(max_connections=None, max_keepalive_connections=20 if public else 0)
         try:
             self._client = httpx2.AsyncClient(
                 base_url="http://localhost" if socket else address,
@@ -95,9 +99,12 @@ class Caller:
                 limits=limits,
             )
         except (ImportError, ValueError, httpx2.InvalidURL) as error:
-            fix = "Run `pip install socksio`." if isinstance(error, ImportError) else "Correct it."
-            why = t("this proxy cannot be used: {error}", without_secrets(str(error)))
-            what = "a SOCKS proxy needs the package socksio" if isinstance(error, ImportError) else why
+            if isinstance(error, ImportError):
+                what = "a SOCKS proxy needs the package socksio"
+                fix = "Run `pip install socksio`."
+            else:
+                what = t("this proxy cannot be used: {error}", without_secrets(str(error)))
+                fix = "Correct it."
             raise UserError(what, where="HTTPS_PROXY, HTTP_PROXY or ALL_PROXY", fix=fix) from None
 
     def send(
@@ -109,9 +116,9 @@ class Caller:
         leaving: threading.Event | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Answer:
-        """The answer to a GET, or to a POST of `body`, which has `timeout` seconds for the whole exchange.
+        """Send a GET, or a POST of `body`, with a deadline of `timeout` seconds for the whole exchange.
 
-        Raises Unreached for any failure of the connection, and soon after `leaving` is set.
+        Raises `RequestFailed` for any connection failure, and soon after `leaving` is set.
         """
         request = asyncio.run_coroutine_threadsafe(self._exchange(path, body, timeout, headers or {}), _loop())
         try:
@@ -122,27 +129,30 @@ class Caller:
         except TimeoutError:
             raise Slow(t("no complete answer within {seconds:g} s", timeout)) from None
         except httpx2.HTTPError as error:
-            is_away = isinstance(error, (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError))
-            raise (Away if is_away else Unreached)(_reason(error)) from None
+            if isinstance(error, (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError)):
+                raise Away(_reason(error)) from None
+            raise Unreached(_reason(error)) from None
         finally:
             request.cancel()
 
     async def _exchange(
         self, path: str, body: Mapping[str, Any] | None, timeout: float, headers: Mapping[str, str]
     ) -> Answer:
-        if not self._public and (key := os.environ.get(KEY_OF_VLLM)):
+        key = os.environ.get(KEY_OF_VLLM)
+        if key and not self._public:
             headers = {"authorization": f"Bearer {key}"}
-        data, connect = bytearray(), httpx2.Timeout(None, connect=min(CONNECT, timeout))
+        data = bytearray()
+        connect = httpx2.Timeout(None, connect=min(CONNECT, timeout))
         method = "GET" if body is None else "POST"
         async with (
             asyncio.timeout(timeout),
-            self._client.stream(method, path, json=body, headers=headers, timeout=connect) as answer,
+            self._client.stream(method, path, json=body, headers=headers, timeout=connect) as response,
         ):
-            async for piece in answer.aiter_bytes():
-                data += piece
+            async for chunk in response.aiter_bytes():
+                data += chunk
                 if len(data) > self._longest:
                     raise TooLong
-            return Answer(answer.status_code, bytes(data), answer.headers)
+            return Answer(response.status_code, bytes(data), response.headers)
 
     def ask(
         self,
@@ -152,12 +162,12 @@ class Caller:
         timeout: float,
         leaving: threading.Event | None = None,
     ) -> tuple[int, Any]:
-        """Status, and JSON or else text, of what `send` gives."""
-        answer = self.send(path, body, timeout=timeout, leaving=leaving)
-        return answer.status, parsed(answer.data)
+        """Call `send`, and return the status code and the body as JSON or text."""
+        response = self.send(path, body, timeout=timeout, leaving=leaving)
+        return response.status, parsed(response.data)
 
     def healthy(self, leaving: threading.Event | None = None) -> bool:
-        """Whether the server answers, and its engine lives."""
+        """Return whether the server responds and its engine is alive."""
         try:
             return self.ask("/health", timeout=10, leaving=leaving)[0] == 200
         except Unreached:
@@ -165,12 +175,12 @@ class Caller:
 
 
 def pause(headers: Mapping[str, str], failures: int) -> float:
-    """Seconds before a server is asked again after so many failures, unless it says how long."""
+    """Return the seconds to wait after `failures` failures: Retry-After if given, otherwise exponential backoff."""
     return asked_wait(headers) or min(FIRST_PAUSE * 2**failures, LONGEST_PAUSE)
 
 
 def asked_wait(headers: Mapping[str, str]) -> float | None:
-    """Seconds that a server asks to wait: `retry-after-ms`, or `Retry-After` as a number or a date."""
+    """Return the seconds a server asks to wait: `retry-after-ms`, or `Retry-After` as a number or a date."""
     for name, unit in (("retry-after-ms", 0.001), ("retry-after", 1.0)):
         try:
             seconds = float(headers[name]) * unit
@@ -185,14 +195,14 @@ def asked_wait(headers: Mapping[str, str]) -> float | None:
 
 
 def _reason(error: BaseException) -> str:
-    """The first cause, since the library's own message may be empty."""
+    """Describe the root cause, because the library's message may be empty."""
     while cause := error.__cause__ or error.__context__:
         error = cause
     return f"{type(error).__name__}: {error}"
 
 
 def parsed(data: bytes) -> Any:
-    """JSON, or else the text as it is."""
+    """Parse `data` as JSON, or return it as text if that fails."""
     try:
         return json.loads(data)
     except ValueError:
@@ -200,7 +210,9 @@ def parsed(data: bytes) -> Any:
 
 
 def message(answer: Any) -> str:
-    """What an error of the server says."""
-    error = answer.get("error", answer) if isinstance(answer, dict) else answer
-    error = error.get("message", error) if isinstance(error, dict) else error
+    """Extract the message from a server's error response, as one line of at most 200 characters."""
+    error = answer
+    for key in ("error", "message"):
+        if isinstance(error, dict):
+            error = error.get(key, error)
     return " ".join(str(error).split())[:200]

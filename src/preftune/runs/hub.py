@@ -1,4 +1,4 @@
-"""Models on the Hugging Face Hub: their names, their files, and what a user can do after an error. No torch."""
+"""Download models from the Hugging Face Hub, pin their commits, and explain Hub errors. Does not import torch."""
 
 from __future__ import annotations
 
@@ -33,45 +33,45 @@ _FILES = (
     *("tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "vocab.json", "vocab.txt", "merges.txt"),
     *("preprocessor_config.json", "processor_config.json"),
 )
-"""What a model may have beside its weights, and programs read."""
+"""The config, tokenizer and processor files that a model may have besides its weights."""
 _WEIGHTS = ("model.safetensors", "adapter_model.safetensors", "pytorch_model.bin")
-"""Names of weights in one file. Weights in several have an index beside them."""
+"""The names of single-file weights. Sharded weights have an index file instead."""
 _PATIENCE = 5.0
-"""Seconds in which the Hub must answer at all."""
+"""Seconds within which the Hub must respond to count as reachable."""
 _commits: dict[str, str] = {}
 
 
 def go_on_with(name: str, commit: str) -> None:
-    """Use this commit of a model from now on: a run goes on with the weights that it began with, also if newer ones are on the Hub."""
+    """Pin a model to this commit, so that a resumed run uses its original weights even if the Hub has newer ones."""
     _commits[name] = commit
 
 
 def commit_of(model: str) -> str | None:
-    """The commit of a model of the Hub whose files were opened; None for any other."""
+    """Return the commit of a Hub model whose files were opened, or None for any other model."""
     return _commits.get(hub_name(model))
 
 
 @cache
 def model_folder(name: str, *, weights: bool) -> Path:
-    """The folder with the files of `owner/name` or `owner/name@revision`. They are downloaded if they are not on this machine.
+    """Return the local folder of `owner/name` or `owner/name@revision`, downloading files that are not cached.
 
-    The weights come only when they are needed, with their size and progress. Raises UserError where there is no way to the files.
+    The weights are downloaded only with `weights`, showing size and progress. Raises UserError if the files are
+    unavailable.
     """
     require_model(name)
     repository, _, revision = name.partition("@")
     with _explained(name):
         files = _Files(repository, revision or None, _commits.get(name))
         with _silent():
-            found = [path for path in map(files.get, _FILES) if path]
-        if not found:
+            metadata_files = [path for path in map(files.get, _FILES) if path]
+        if not metadata_files:
             raise UserError("the Hub has no files of a language model there", where=name, fix="Check the name.")
-        folder = found[0].parent
+        folder = metadata_files[0].parent
         _commits[name] = folder.name
         if weights and not any(map(files.get, _WEIGHTS)):
-            index = next(
-                (file for file in found if file.name.endswith(".index.json")), None
-            )  # safetensors, if there are any
-            parts = sorted(set(json.loads(index.read_text())["weight_map"].values())) if index else []
+            # The safetensors index comes first, if there is one.
+            index = next((file for file in metadata_files if file.name.endswith(".index.json")), None)
+            parts = _shard_names(index) if index else []
             if not parts or not all(map(files.get, parts)):
                 raise UserError(
                     "the model's weights are not on this machine", where=name, fix=_without_network(repository)
@@ -79,55 +79,62 @@ def model_folder(name: str, *, weights: bool) -> Path:
     return folder
 
 
+def _shard_names(index: Path) -> list[str]:
+    """Return the names of the weight files that an index file lists."""
+    return sorted(set(json.loads(index.read_text())["weight_map"].values()))
+
+
 def is_here(name: str) -> bool:
-    """Whether a model's safetensors are on this machine already."""
+    """Return whether a model's safetensors files are in the local cache."""
     from huggingface_hub import try_to_load_from_cache
 
     index = try_to_load_from_cache(hub_name(name), "model.safetensors.index.json")
-    files = set(json.loads(Path(index).read_text())["weight_map"].values()) if isinstance(index, str) else _WEIGHTS[:1]
+    files = _shard_names(Path(index)) if isinstance(index, str) else _WEIGHTS[:1]
     return all(isinstance(try_to_load_from_cache(hub_name(name), file), str) for file in files)
 
 
 class _Files:
-    """The files of a model on the Hub, of the commit that a run `began_with` if there is one."""
+    """The files of a model on the Hub, at `pinned_commit` if one is given."""
 
-    def __init__(self, repository: str, revision: str | None, began_with: str | None) -> None:
+    def __init__(self, repository: str, revision: str | None, pinned_commit: str | None) -> None:
         from huggingface_hub import HfApi
         from huggingface_hub.errors import HfHubHTTPError
 
-        self.repository, self.revision, self.commit = repository, began_with or revision, began_with
+        self.repository = repository
+        self.revision = pinned_commit or revision
+        self.commit = pinned_commit
         self.names: set[str] | None = None
-        with suppress(
-            HfHubHTTPError, OSError
-        ):  # offline, or a mirror that lists nothing: its files are asked for one by one
+        # Offline, or on a mirror without listings, the files are requested one by one.
+        with suppress(HfHubHTTPError, OSError):
             info = HfApi().model_info(repository, revision=revision)
-            if (
-                began_with in (None, info.sha) or self._newest(revision) == began_with
-            ):  # by its branch, since some mirrors know no commits
-                self.revision, self.names = revision, {file.rfilename for file in info.siblings or []}
+            if pinned_commit in (None, info.sha) or self._head_commit(revision) == pinned_commit:
+                self.revision = revision  # request by branch, because some mirrors do not know commits
+                self.names = {file.rfilename for file in info.siblings or []}
 
-    def _newest(self, revision: str | None) -> str | None:
-        """The commit that the files of a branch have now, which on some mirrors is not the one of the list."""
+    def _head_commit(self, revision: str | None) -> str | None:
+        """Return the current commit of a branch's files, which on some mirrors differs from that of the listing."""
         from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
         return get_hf_file_metadata(hf_hub_url(self.repository, "config.json", revision=revision)).commit_hash
 
     def get(self, name: str) -> Path | None:
-        """The file on this machine; None if the model has none of this name."""
+        """Return the local path of a file, downloading it if needed, or None if the model has no such file."""
         from huggingface_hub import constants, hf_hub_download, try_to_load_from_cache
         from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
 
         if self.names is not None and name not in self.names:
             return None
-        kept = try_to_load_from_cache(self.repository, name, revision=self.commit) if self.commit else None
+        cached = None
+        if self.commit:
+            cached = try_to_load_from_cache(self.repository, name, revision=self.commit)
         try:
-            found = Path(
-                kept if isinstance(kept, str) else hf_hub_download(self.repository, name, revision=self.revision)
-            )
-            self.commit = (
-                self.commit or found.parents[name.count("/")].name
-            )  # the first file decides of which commit the others are
-            return found
+            if isinstance(cached, str):
+                path = Path(cached)
+            else:
+                path = Path(hf_hub_download(self.repository, name, revision=self.revision))
+            # The first file fixes the commit of all the others.
+            self.commit = self.commit or path.parents[name.count("/")].name
+            return path
         except EntryNotFoundError as error:
             if isinstance(error, LocalEntryNotFoundError) and not constants.is_offline_mode():
                 raise
@@ -136,7 +143,7 @@ class _Files:
 
 @contextmanager
 def _silent() -> Iterator[None]:
-    """No bars for small files."""
+    """Hide the Hub's progress bars, for small files."""
     from huggingface_hub.utils import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
 
     if are_progress_bars_disabled():
@@ -151,7 +158,7 @@ def _silent() -> Iterator[None]:
 
 @contextmanager
 def _explained(name: str) -> Iterator[None]:
-    """One UserError of whatever the Hub's libraries raise."""
+    """Convert any error of the Hub's libraries to a UserError."""
     from huggingface_hub.errors import HfHubHTTPError
 
     try:
@@ -159,8 +166,10 @@ def _explained(name: str) -> Iterator[None]:
     except UserError:
         raise
     except Exception as error:
-        status = next((one.response.status_code for one in _causes(error) if isinstance(one, HfHubHTTPError)), None)
-        text = str(error).strip().splitlines()[0][:300] if str(error).strip() else type(error).__name__
+        statuses = (cause.response.status_code for cause in _causes(error) if isinstance(cause, HfHubHTTPError))
+        status = next(statuses, None)
+        lines = str(error).strip().splitlines()
+        text = lines[0][:300] if lines else type(error).__name__
         what = {
             401: t("the Hub shows no such model to you"),
             403: t("the Hub shows no such model to you"),
@@ -170,15 +179,15 @@ def _explained(name: str) -> Iterator[None]:
 
 
 def is_offline() -> bool:
-    """Whether the user forbids to use the network for models and data."""
+    """Return whether `HF_HUB_OFFLINE` forbids downloading models and data."""
     return os.environ.get("HF_HUB_OFFLINE", "").upper() in ("1", "ON", "YES", "TRUE")
 
 
 @cache
 def is_reachable() -> bool:
-    """Whether the Hub, or the mirror in HF_ENDPOINT, answers. If not, its libraries use at once what is on this machine.
+    """Return whether the Hub, or the mirror in HF_ENDPOINT, responds. If not, switch its libraries to offline mode.
 
-    They would try each file again and again, which takes minutes.
+    They would otherwise retry each file, which takes minutes.
     """
     import httpx2
     from huggingface_hub import constants, get_session
@@ -194,15 +203,16 @@ def is_reachable() -> bool:
 
 
 def require_model(name: str) -> None:
-    """Raises UserError at once if a model of the Hub is neither on this machine nor can be downloaded."""
+    """Raise UserError right away if a Hub model is neither cached nor downloadable."""
     from huggingface_hub import constants, try_to_load_from_cache
 
     if not constants.is_offline_mode() and is_reachable():
         return
     repository, _, revision = name.partition("@")
-    cached = lambda file: try_to_load_from_cache(repository, file, revision=revision or None)
-    if not any(isinstance(cached(file), str) for file in ("config.json", "adapter_config.json", "model_index.json")):
-        raise UserError("this model is not on this machine", where=name, fix=_without_network(repository))
+    for file in ("config.json", "adapter_config.json", "model_index.json"):
+        if isinstance(try_to_load_from_cache(repository, file, revision=revision or None), str):
+            return
+    raise UserError("this model is not on this machine", where=name, fix=_without_network(repository))
 
 
 def _without_network(page: str) -> str:
@@ -216,7 +226,7 @@ def _without_network(page: str) -> str:
 
 
 def _causes(error: BaseException) -> list[BaseException]:
-    """The error and what led to it, the first cause last."""
+    """Return the error and its causes, with the root cause last."""
     causes = [error]
     while cause := causes[-1].__cause__ or causes[-1].__context__:
         causes.append(cause)
@@ -224,7 +234,7 @@ def _causes(error: BaseException) -> list[BaseException]:
 
 
 def way_on(error: BaseException, page: str) -> str:
-    """How to get to `page` (owner/name, or datasets/owner/name) after this error; empty if it is not about access or the network."""
+    """Suggest how to reach `page` (owner/name or datasets/owner/name). Empty unless access or the network failed."""
     import httpx2
     from huggingface_hub import get_token
     from huggingface_hub.errors import (
@@ -236,14 +246,17 @@ def way_on(error: BaseException, page: str) -> str:
     )
 
     causes = _causes(error)
-    has = lambda *kinds: any(isinstance(one, kinds) for one in causes)
+
+    def has(*kinds: type[BaseException]) -> bool:
+        return any(isinstance(cause, kinds) for cause in causes)
+
     login = t("run `hf auth login`" if get_token() is None else "use a token with the right to it (`hf auth login`)")
-    text = str(error)  # the library datasets drops the cause
+    text = str(error)  # the datasets library drops the cause
     if has(GatedRepoError) or "is a gated dataset" in text:
         return t("Accept its terms on https://huggingface.co/{page}, and {login}.", page, login)
     if has(RepositoryNotFoundError) or "doesn't exist on the Hub" in text:
         return t("Check the name. If it is private, {login}.", login)
-    codes = {one.response.status_code for one in causes if isinstance(one, HfHubHTTPError)}
+    codes = {cause.response.status_code for cause in causes if isinstance(cause, HfHubHTTPError)}
     if codes & {401, 403}:
         return t("Check the name. If it is private, {login}.", login)
     if 404 in codes:

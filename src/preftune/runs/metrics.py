@@ -1,4 +1,7 @@
-"""`metrics.jsonl`: one JSON line for every step and evaluation. After a crash only the last line can be incomplete. No torch."""
+"""The metrics log `metrics.jsonl`: one JSON line per step and evaluation. Does not import torch.
+
+After a crash, only the last line can be incomplete.
+"""
 
 import json
 import math
@@ -17,10 +20,10 @@ Kind = Literal["train", "eval"]
 
 
 class MetricsLog:
-    """The metrics of the run that this process holds.
+    """The writer of a run's metrics log.
 
-    Order at a checkpoint: append every row of the step (evaluation included), `sync()`, then save the checkpoint. On resuming from
-    step k, `truncate(k)`: then no row is missing or repeated.
+    Order at a checkpoint: append every row of the step (evaluation included), `sync()`, then save the checkpoint. On
+    resuming from step k, `truncate(k)`: then no row is missing or repeated.
     """
 
     def __init__(self, path: Path) -> None:
@@ -64,13 +67,10 @@ class MetricsLog:
         if not self.path.exists():
             return
         with explained("writing the metrics", self.path):
-            last = {"train": step, "eval": step if evaluated else step - 1}
-            replace_file(
-                self.path,
-                b"".join(
-                    line for line, row in _rows(self.path.read_bytes(), self.path) if row["step"] <= last[row["kind"]]
-                ),
-            )
+            last_step = {"train": step, "eval": step if evaluated else step - 1}
+            rows = _rows(self.path.read_bytes(), self.path)
+            kept = [line for line, row in rows if row["step"] <= last_step[row["kind"]]]
+            replace_file(self.path, b"".join(kept))
 
     def close(self) -> None:
         """Close the file; a later append opens it again."""
@@ -87,7 +87,7 @@ class MetricsLog:
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:
-    """The rows of a `metrics.jsonl`, each with at least `step` and `kind`. An incomplete last line is ignored.
+    """Read the rows of a `metrics.jsonl`, each with at least `step` and `kind`. An incomplete last line is ignored.
 
     Raises UserError naming the line for any other line that is not a row.
     """
@@ -96,34 +96,38 @@ def read_metrics(path: Path) -> list[dict[str, Any]]:
 
 
 class MetricsReader:
-    """The rows of a `metrics.jsonl` that grows: each call reads only what is new. Several threads may call it."""
+    """A thread-safe incremental reader of a growing `metrics.jsonl`: each call reads only the new lines."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock = threading.Lock()
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._rows: list[dict[str, Any]] = []
-        self._end, self._last, self._file = 0, b"", 0
+        self._offset = 0
+        self._last_line = b""
+        self._inode = 0
 
     def rows(self) -> list[dict[str, Any]]:
-        """All rows, as `read_metrics` gives them."""
+        """Return all rows, like `read_metrics`."""
         with self._lock, explained("reading the metrics", self.path), self.path.open("rb") as file:
             inode = os.fstat(file.fileno()).st_ino
-            file.seek(self._end - len(self._last))
-            if inode != self._file or file.read(len(self._last)) != self._last:  # a resumed run has replaced the file
-                self._forget()
-                self._file = inode
+            file.seek(self._offset - len(self._last_line))
+            if inode != self._inode or file.read(len(self._last_line)) != self._last_line:
+                # A resumed run has replaced the file.
+                self._reset()
+                self._inode = inode
                 file.seek(0)
             for line, row in _rows(file.read(), self.path, len(self._rows)):
                 self._rows.append(row)
-                self._end, self._last = self._end + len(line), line
+                self._offset += len(line)
+                self._last_line = line
             return [*self._rows]
 
 
 def last_row(path: Path) -> dict[str, Any] | None:
-    """The last complete row, read from the end of the file; None if there is none."""
+    """Return the last complete row, reading only the end of the file, or None if there is none."""
     if not path.exists():
         return None
     with path.open("rb") as file:
@@ -139,10 +143,10 @@ def last_row(path: Path) -> dict[str, Any] | None:
     return None
 
 
-def _rows(content: bytes, path: Path, before: int = 0) -> Iterator[tuple[bytes, dict[str, Any]]]:
-    """Each line of the file's content with its row; `before` lines stand above."""
+def _rows(content: bytes, path: Path, lines_before: int = 0) -> Iterator[tuple[bytes, dict[str, Any]]]:
+    """Yield each complete line with its parsed row. `lines_before` offsets the line numbers in errors."""
     *lines, _torn = content.split(b"\n")
-    for number, line in enumerate(lines, start=before + 1):
+    for number, line in enumerate(lines, start=lines_before + 1):
         try:
             row = json.loads(line)
             valid = isinstance(row["step"], int) and row["kind"] in ("train", "eval")

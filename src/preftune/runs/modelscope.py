@@ -1,4 +1,4 @@
-"""Models and data sets of ModelScope, through its HTTP interface: each is downloaded once, into the cache directory. No torch."""
+"""Download models and datasets from ModelScope's HTTP API into the cache, once each. Does not import torch."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from preftune.runs.hub import is_offline
 from preftune.runs.progress import meter
 
 PREFIX = "modelscope:"
-"""What stands before the name of a model or data set on ModelScope."""
+"""The prefix of model and dataset names on ModelScope."""
 Kind = Literal["models", "datasets"]
 _DOMAIN = "www.modelscope.cn"
 _REVISION = "master"
@@ -40,9 +40,9 @@ class _File:
 
 
 def snapshot(text: str, kind: Kind, wanted: Callable[[Sequence[str]], Sequence[str]]) -> Path:
-    """The folder with the files of `modelscope:owner/name`, of which `wanted` chooses. They are downloaded if they are not there yet.
+    """Return the local folder of `modelscope:owner/name`, downloading the files that `wanted` selects if needed.
 
-    Raises UserError if there is no such model or data set, or no way to it.
+    Raises UserError if the model or dataset does not exist or cannot be reached.
     """
     name = text.removeprefix(PREFIX)
     if not re.fullmatch(r"[\w.-]+/[\w.-]+", name) or ".." in name:
@@ -59,29 +59,30 @@ def snapshot(text: str, kind: Kind, wanted: Callable[[Sequence[str]], Sequence[s
     return folder
 
 
-def _download(name: str, kind: Kind, folder: Path, wanted: Callable[[Sequence[str]], Sequence[str]], text: str) -> None:
+def _download(name: str, kind: Kind, folder: Path, select: Callable[[Sequence[str]], Sequence[str]], text: str) -> None:
     with _client() as client:
         files = {file.path: file for file in _files(client, name, kind)}
-        chosen = [files[path] for path in wanted(list(files))]
+        chosen = [files[path] for path in select(list(files))]
         if not chosen:
             raise UserError(
                 "it has no files that can be used",
                 where=text,
                 fix=t("See {address}{kind}/{name}.", client.base_url, kind, name),
             )
-        done, total = 0, sum(file.size for file in chosen)
-        with meter(progress_console(), t("{name}, MB", name), max(1, total // 10**6)) as shown:
+        done = 0
+        total = sum(file.size for file in chosen)
+        with meter(progress_console(), t("{name}, MB", name), max(1, total // 10**6)) as progress:
             for file in chosen:
                 for count in _fetch(client, name, kind, file, folder / file.path):
-                    shown.at((done + count) // 10**6)
+                    progress.at((done + count) // 10**6)
                 done += file.size
     (folder / _COMPLETE).write_text(json.dumps({file.path: file.sha256 for file in chosen}, indent=1))
 
 
 def _client() -> Any:
-    """A client for ModelScope, or for the server that MODELSCOPE_ENDPOINT names. The user's token goes to that server alone.
+    """Create a client for ModelScope, or the server in MODELSCOPE_ENDPOINT (formerly MODELSCOPE_DOMAIN).
 
-    MODELSCOPE_DOMAIN is its older name.
+    The user's token is sent to that server only.
     """
     import httpx2
 
@@ -96,16 +97,17 @@ def _client() -> Any:
 
 
 def _files(client: Any, name: str, kind: Kind) -> list[_File]:
-    """All files of a repository. Raises UserError for a path that leads out of its folder."""
+    """List all files of a repository. Raises UserError for a path that escapes its folder."""
     if kind == "models":
         entries = _asked(client, f"/api/v1/models/{name}/repo/files", Revision=_REVISION, Recursive="True")["Files"]
     else:
-        number = _asked(client, f"/api/v1/datasets/{name}")["Id"]
-        entries, page = [], 1
+        dataset_id = _asked(client, f"/api/v1/datasets/{name}")["Id"]
+        entries = []
+        page = 1
         while len(entries) == (page - 1) * _PAGE:
-            place = f"/api/v1/datasets/{number}/repo/tree"
+            path = f"/api/v1/datasets/{dataset_id}/repo/tree"
             entries += _asked(
-                client, place, Revision=_REVISION, Root="/", Recursive="True", PageNumber=page, PageSize=_PAGE
+                client, path, Revision=_REVISION, Root="/", Recursive="True", PageNumber=page, PageSize=_PAGE
             )["Files"]
             page += 1
     files = [
@@ -122,17 +124,17 @@ def _files(client: Any, name: str, kind: Kind) -> list[_File]:
     return files
 
 
-def _asked(client: Any, place: str, **parameters: Any) -> dict[str, Any]:
-    answer = client.get(place, params=parameters)
-    answer.raise_for_status()
-    data = answer.json().get("Data")
+def _asked(client: Any, path: str, **parameters: Any) -> dict[str, Any]:
+    response = client.get(path, params=parameters)
+    response.raise_for_status()
+    data = response.json().get("Data")
     if not isinstance(data, dict):
         raise ValueError("its answer has no data")
     return data
 
 
 def _fetch(client: Any, name: str, kind: Kind, file: _File, target: Path) -> Iterator[int]:
-    """Download a file and give how many bytes are there. What an earlier try left is continued."""
+    """Download a file, resuming a partial download, and yield the number of bytes received so far."""
     import httpx2
 
     if target.is_file() and target.stat().st_size == file.size:
@@ -141,16 +143,19 @@ def _fetch(client: Any, name: str, kind: Kind, file: _File, target: Path) -> Ite
     part = target.with_name(f"{target.name}.part")
     parameters = {"Revision": _REVISION, "FilePath": file.path}
     for attempt in range(1, _TRIES + 1):
-        there = part.stat().st_size if part.exists() else 0
-        headers = {"Accept-Encoding": "identity"} | ({"Range": f"bytes={there}-"} if there else {})
+        downloaded = part.stat().st_size if part.exists() else 0
+        headers = {"Accept-Encoding": "identity"}
+        if downloaded:
+            headers["Range"] = f"bytes={downloaded}-"
         try:
-            with client.stream("GET", f"/api/v1/{kind}/{name}/repo", params=parameters, headers=headers) as answer:
-                answer.raise_for_status()
-                there = there if answer.status_code == 206 else 0
-                with part.open("ab" if there else "wb") as output:
-                    for chunk in answer.iter_bytes():
-                        there += output.write(chunk)
-                        yield there
+            with client.stream("GET", f"/api/v1/{kind}/{name}/repo", params=parameters, headers=headers) as response:
+                response.raise_for_status()
+                if response.status_code != 206:  # the server ignored the range
+                    downloaded = 0
+                with part.open("ab" if downloaded else "wb") as output:
+                    for chunk in response.iter_bytes():
+                        downloaded += output.write(chunk)
+                        yield downloaded
             break
         except httpx2.TransportError:
             if attempt == _TRIES:
@@ -166,7 +171,7 @@ def _fetch(client: Any, name: str, kind: Kind, file: _File, target: Path) -> Ite
 
 @contextmanager
 def _alone(folder: Path) -> Iterator[None]:
-    """One process downloads, and the others of a run wait for it."""
+    """Lock the folder, so that one process downloads while the run's other processes wait."""
     with (folder / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
@@ -174,26 +179,19 @@ def _alone(folder: Path) -> Iterator[None]:
 
 @contextmanager
 def _explained(text: str) -> Iterator[None]:
-    """Make one UserError of what the network and the server say."""
+    """Convert network and server errors to a UserError."""
     import httpx2
 
     try:
         yield
     except httpx2.HTTPStatusError as error:
         status = error.response.status_code
-        missing = status in (400, 404)
-        fix = (
-            "Check the name."
-            if missing
-            else "If it is private, set MODELSCOPE_API_TOKEN to your token."
-            if status in (401, 403)
-            else ""
-        )
-        raise UserError(
-            "there is no such name on ModelScope" if missing else t("ModelScope answers {status}", status),
-            where=text,
-            fix=fix,
-        ) from None
+        if status in (400, 404):
+            raise UserError("there is no such name on ModelScope", where=text, fix="Check the name.") from None
+        fix = ""
+        if status in (401, 403):
+            fix = "If it is private, set MODELSCOPE_API_TOKEN to your token."
+        raise UserError(t("ModelScope answers {status}", status), where=text, fix=fix) from None
     except httpx2.HTTPError as error:
         fix = "Check the network, and run the same command again: it continues the download."
         raise UserError(t("ModelScope cannot be reached: {error}", error), where=text, fix=fix) from None

@@ -1,4 +1,4 @@
-"""How to use a trained model in other programs: the commands for one model, for its card, its report, the web app and the manual."""
+"""Usage examples for a trained model (Transformers, vLLM, Ollama, LM Studio), for cards, reports, app and manual."""
 
 from __future__ import annotations
 
@@ -10,39 +10,47 @@ from pathlib import Path
 
 from preftune.runs.directory import FINAL
 
-TEXT, SCORES, IMAGES, TEXT_OF_IMAGES = "text-generation", "text-classification", "text-to-image", "image-text-to-text"
-"""What a model makes, as the Hugging Face Hub calls it."""
+# Pipeline tags of the Hugging Face Hub.
+TEXT = "text-generation"
+SCORES = "text-classification"
+IMAGES = "text-to-image"
+TEXT_OF_IMAGES = "image-text-to-text"
 
 HUB = "Hugging Face Hub"
 
 
 @dataclass(frozen=True)
 class Way:
-    """A program that uses the model: its name, how to install it if it is not Preftune, and what to type."""
+    """How to use the model in one program: its name, its install command (unless it is Preftune), and what to run."""
 
     name: str
     install: str
     commands: str
     language: str = ""
-    """Of the commands, as Markdown names it; empty for a terminal's."""
+    """The Markdown code-block language of `commands`; empty for shell commands."""
 
 
 def name_of(model: str | Path, letters: str = "A-Za-z0-9_") -> str:
-    """What other programs call a model: the name of its run, folder or file, in letters that every command line takes."""
+    """Return a model's name for other programs: that of its run, folder or file, in shell-safe characters."""
     path = Path(model).expanduser()
-    parts = [part for part in (path.resolve() if path.exists() else path).parts if part != FINAL]
-    return re.sub(rf"[^{letters}.-]+", "-", parts[-1].removesuffix(".gguf") if parts else "").strip("-.") or "model"
+    if path.exists():
+        path = path.resolve()
+    parts = [part for part in path.parts if part != FINAL]
+    name = parts[-1].removesuffix(".gguf") if parts else ""
+    return re.sub(rf"[^{letters}.-]+", "-", name).strip("-.") or "model"
 
 
 def score_formula(model: Path) -> str:
-    """How the reward model in this folder makes its score of its `logits`, in Python; empty where that takes more than a line."""
+    """Return the Python expression for a reward model's score from its `logits`, or "" if one line is not enough."""
     config = model / "config.json"
-    scoring = json.loads(config.read_text(encoding="utf-8")).get("preftune_scoring", {}) if config.is_file() else {}
+    scoring = {}
+    if config.is_file():
+        scoring = json.loads(config.read_text(encoding="utf-8")).get("preftune_scoring", {})
     if scoring.get("safety") or scoring.get("steps") or scoring.get("label"):
         return ""
     weights = scoring.get("weights") or [1.0] * max(1, len(scoring.get("attributes", ())))
     formula = " + ".join(
-        f"logits[{n}]" if weight == 1 else f"{weight} * logits[{n}]" for n, weight in enumerate(weights)
+        f"logits[{index}]" if weight == 1 else f"{weight} * logits[{index}]" for index, weight in enumerate(weights)
     )
     mean, deviation = scoring.get("mean", 0.0), scoring.get("std", 1.0)
     if (mean, deviation) != (0.0, 1.0):
@@ -51,14 +59,15 @@ def score_formula(model: Path) -> str:
 
 
 def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") -> tuple[Way, ...]:
-    """Every way to use `model`, a folder or a name on the Hub. `name` is what other programs call it; `kind` is what it makes.
+    """Build the usage examples for `model`, a folder or a Hub name.
 
-    `formula` is the `score_formula` of a reward model.
+    `name` is its name in other programs, `kind` its pipeline tag, and `formula` a reward model's `read_score_formula`.
     """
-    word, text = shlex.quote(model), json.dumps(model, ensure_ascii=False)
-    hub = Way(HUB, "hf auth login", f"preftune push {word} YOUR-NAME/{name}")
+    shell_name = shlex.quote(model)
+    python_name = json.dumps(model, ensure_ascii=False)
+    hub = Way(HUB, "hf auth login", f"preftune push {shell_name} YOUR-NAME/{name}")
     if kind == SCORES:
-        preftune = Way("Preftune", "", f"preftune score answers.jsonl --judge {word} --output scored.jsonl")
+        preftune = Way("Preftune", "", f"preftune score answers.jsonl --judge {shell_name} --output scored.jsonl")
         if not formula:
             return preftune, hub
         return (
@@ -67,10 +76,12 @@ def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") ->
                 "Transformers",
                 "pip install transformers torch",
                 "from transformers import AutoModelForSequenceClassification, AutoTokenizer\n\n"
-                f"tokenizer = AutoTokenizer.from_pretrained({text})\n"
-                f"model = AutoModelForSequenceClassification.from_pretrained({text})\n"
-                'turns = [{"role": "user", "content": "Hello!"}, {"role": "assistant", "content": "Hi, how can I help?"}]\n'
-                'logits = model(**tokenizer.apply_chat_template(turns, return_tensors="pt", return_dict=True)).logits[0]\n'
+                f"tokenizer = AutoTokenizer.from_pretrained({python_name})\n"
+                f"model = AutoModelForSequenceClassification.from_pretrained({python_name})\n"
+                'turns = [{"role": "user", "content": "Hello!"}, '
+                '{"role": "assistant", "content": "Hi, how can I help?"}]\n'
+                'logits = model(**tokenizer.apply_chat_template(turns, return_tensors="pt", return_dict=True))'
+                ".logits[0]\n"
                 f"print(({formula}).item())",
                 "python",
             ),
@@ -81,27 +92,27 @@ def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") ->
     served = Way(
         "vLLM",
         "pip install vllm",
-        f"vllm serve {word} --served-model-name {name}\n"
+        f"vllm serve {shell_name} --served-model-name {name}\n"
         "curl http://127.0.0.1:8000/v1/chat/completions -H 'Content-Type: application/json' \\\n"
         f"""  -d '{{"model": "{name}", "messages": [{{"role": "user", "content": "Hello!"}}]}}'""",
     )
     if kind == TEXT_OF_IMAGES:
-        seen = (
+        snippet = (
             "from transformers import pipeline\n\n"
-            f'chat = pipeline("image-text-to-text", model={text})\n'
+            f'chat = pipeline("image-text-to-text", model={python_name})\n'
             'question = [{"type": "image", "url": "photo.jpg"}, {"type": "text", "text": "What is it?"}]\n'
             'answer = chat(text=[{"role": "user", "content": question}], max_new_tokens=256)\n'
             'print(answer[0]["generated_text"][-1]["content"])'
         )
-        preftune = Way("Preftune", "", f"preftune chat {word} --image photo.jpg")
-        return preftune, Way("Transformers", "pip install transformers torch pillow", seen, "python"), served, hub
+        preftune = Way("Preftune", "", f"preftune chat {shell_name} --image photo.jpg")
+        return preftune, Way("Transformers", "pip install transformers torch pillow", snippet, "python"), served, hub
     return (
-        Way("Preftune", "", f"preftune chat {word}"),
+        Way("Preftune", "", f"preftune chat {shell_name}"),
         Way(
             "Transformers",
             "pip install transformers torch",
             "from transformers import pipeline\n\n"
-            f'chat = pipeline("text-generation", model={text})\n'
+            f'chat = pipeline("text-generation", model={python_name})\n'
             'answer = chat([{"role": "user", "content": "Hello!"}], max_new_tokens=256)\n'
             'print(answer[0]["generated_text"][-1]["content"])',
             "python",
@@ -109,12 +120,14 @@ def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") ->
         Way(
             "Ollama",
             "",
-            f"preftune export {word} --output {name}-gguf\nollama create {name} -f {name}-gguf/Modelfile\nollama run {name}",
+            f"preftune export {shell_name} --output {name}-gguf\n"
+            f"ollama create {name} -f {name}-gguf/Modelfile\n"
+            f"ollama run {name}",
         ),
         Way(
             "LM Studio",
             "",
-            f"preftune export {word} --quantize q8_0 --output {name}-gguf\nlms import --copy {name}-gguf/*.gguf",
+            f"preftune export {shell_name} --quantize q8_0 --output {name}-gguf\nlms import --copy {name}-gguf/*.gguf",
         ),
         served,
         hub,
@@ -122,10 +135,11 @@ def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") ->
 
 
 def as_markdown(found: tuple[Way, ...], heading: str = "###") -> str:
-    """The ways as sections of a page."""
-    code = lambda text, language="": f"```{language}\n{text}\n```\n"
-    parts = [
-        f"{heading} {way.name}\n\n{code(way.install) + chr(10) if way.install else ''}{code(way.commands, way.language)}"
-        for way in found
-    ]
-    return "\n".join(parts)
+    """Render usage examples as Markdown sections."""
+    sections = []
+    for example in found:
+        section = f"{heading} {example.name}\n\n"
+        if example.install:
+            section += f"```\n{example.install}\n```\n\n"
+        sections.append(f"{section}```{example.language}\n{example.commands}\n```\n")
+    return "\n".join(sections)

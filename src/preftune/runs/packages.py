@@ -1,4 +1,4 @@
-"""Packages that are imported only when a setting needs them."""
+"""Import optional dependencies only when a setting needs them."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from preftune.language import t
 
 
 def import_package(name: str, where: str = "", extra: str = "memory") -> Any:
-    """The module `name`. Warnings that are logged while it is imported are not shown: they are about hardware that is not here.
+    """Import the module `name`, hiding the warnings it logs on import, which are about absent hardware.
 
-    Raises UserError if it is not installed; `where` is the setting that needs it, `extra` the one of Preftune's that has it.
+    Raises UserError if it is not installed. `where` is the setting that needs it, and `extra` the Preftune extra that
+    provides it.
     """
-    if (
-        sys.modules.get(name) is not None
-    ):  # to switch logging off and on takes a millisecond, and this is asked for each image
+    # Toggling logging takes a millisecond, and this is called once per image.
+    if sys.modules.get(name) is not None:
         return importlib.import_module(name)
     logging.disable(logging.WARNING)
     try:

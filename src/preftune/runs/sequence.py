@@ -1,7 +1,8 @@
-"""Processes that share each row of tokens, and what they send each other (DeepSpeed-Ulysses, 2309.14509).
+"""Sequence parallelism (DeepSpeed-Ulysses, arXiv:2309.14509): processes that share each row of tokens.
 
-Each holds a part of the tokens; for attention they exchange, so that each has all tokens for a part of the heads. A loss that counts in one
-of them has its gradient in all: the sum over the processes is the gradient of one process with the whole row.
+Each process holds a slice of the tokens. For attention, an all-to-all gives each one all tokens for a slice of the
+heads. A loss that counts in one process has gradients in all of them, and their sum equals the gradient of a single
+process with the whole row.
 """
 
 from __future__ import annotations
@@ -18,42 +19,42 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class SequenceGroup:
-    """The processes of one row, and which of them this is. Without a `group` nothing is sent: for what only looks at sizes."""
+    """A sequence-parallel group and this process's rank in it. Without `group` nothing is sent: only sizes hold."""
 
     size: int
     rank: int = 0
     group: dist.ProcessGroup | None = None
 
     def sizes(self, length: int) -> list[int]:
-        """How many of `length` tokens, or heads, each process has."""
+        """Return how many of `length` tokens or heads each process gets."""
         return [length * (rank + 1) // self.size - length * rank // self.size for rank in range(self.size)]
 
     def dividing(self, length: int) -> SequenceGroup | None:
-        """This group, if each process gets some of so many; else None, and all compute all."""
+        """Return this group if every process gets some of `length` items, otherwise None (all compute everything)."""
         return self if length >= self.size else None
 
     def own(self, values: Tensor) -> Tensor:
-        """This process's part of values that all have."""
+        """Return this process's slice of a replicated tensor."""
         return values.split(self.sizes(len(values)))[self.rank]
 
     def whole(self, own: Tensor, length: int) -> Tensor:
-        """All `length` values, of which each process has its `own`."""
+        """All-gather the slices `own` into all `length` values, differentiably."""
         joined: Tensor = _Whole.apply(own, self, length)
         return joined
 
     def exchange(self, x: Tensor, cut: int, join: int, length: int) -> Tensor:
-        """Send each process its part of dimension `cut`; what all send is one behind the other in dimension `join`, `length` in all."""
+        """All-to-all: scatter dimension `cut`, and gather along dimension `join` to a total of `length`."""
         received: Tensor = _Exchange.apply(x, self, cut, join, length)
         return received
 
     def add_up(self, values: Tensor) -> Tensor:
-        """Sum in place over the processes."""
+        """All-reduce (sum) in place."""
         if self.group is not None:
             dist.all_reduce(values, group=self.group)
         return values
 
     def send(self, parts: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> list[Tensor]:
-        """Send a part to each process, and receive one of these shapes from each."""
+        """Send one part to each process, and receive a tensor of the given shape from each."""
         sizes = [prod(shape) for shape in shapes]
         received = parts[0].new_empty(sum(sizes))
         sent = torch.cat([part.flatten() for part in parts])
@@ -78,7 +79,8 @@ class _Whole(torch.autograd.Function):
 class _Exchange(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, group: SequenceGroup, cut: int, join: int, length: int) -> Tensor:
-        ctx.group, ctx.back = group, (join, cut, x.shape[cut])
+        ctx.group = group
+        ctx.back = (join, cut, x.shape[cut])
         return _exchanged(group, x, cut, join, length)
 
     @staticmethod
@@ -86,8 +88,8 @@ class _Exchange(torch.autograd.Function):
         return _exchanged(ctx.group, grad, *ctx.back), None, None, None, None
 
 
-def _exchanged(group: SequenceGroup, x: Tensor, cut: int, join: int, length: int) -> Tensor:
+def _exchanged(group: SequenceGroup, x: Tensor, scatter_dim: int, gather_dim: int, length: int) -> Tensor:
     shape = list(x.shape)
-    shape[cut] = group.sizes(x.shape[cut])[group.rank]
-    shapes = [[*shape[:join], size, *shape[join + 1 :]] for size in group.sizes(length)]
-    return torch.cat(group.send(x.split(group.sizes(x.shape[cut]), cut), shapes), join)
+    shape[scatter_dim] = group.sizes(x.shape[scatter_dim])[group.rank]
+    shapes = [[*shape[:gather_dim], size, *shape[gather_dim + 1 :]] for size in group.sizes(length)]
+    return torch.cat(group.send(x.split(group.sizes(x.shape[scatter_dim]), scatter_dim), shapes), gather_dim)

@@ -1,4 +1,4 @@
-"""SIGINT and SIGTERM: the first asks the work to save and stop, the second ends the process at once."""
+"""Graceful shutdown: the first SIGINT or SIGTERM asks the work to save and stop, the second exits immediately."""
 
 import copyreg
 import os
@@ -21,9 +21,9 @@ NOTHING = t("Stopped before anything was done")
 
 @contextmanager
 def interrupts_wait() -> Iterator[None]:
-    """A program that is started meanwhile gets SIGINT only when it calls `let_interrupts_in`.
+    """Block SIGINT, so that a child process started in this block receives it only after calling `unblock_sigint`.
 
-    One that came while Python starts would end it with a traceback.
+    A SIGINT during Python's startup would end the child with a traceback.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
     try:
@@ -33,46 +33,51 @@ def interrupts_wait() -> Iterator[None]:
 
 
 def let_interrupts_in() -> None:
-    """Receive SIGINT from now on, and the one that came meanwhile."""
+    """Receive SIGINT from now on, including one that is pending."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
 class Stopped(BaseException):
-    """A signal ended the work; the message says what is kept. The command exits with `exit_code`: 130, 143, or 0 if only another process
-    of the same run had a signal."""
+    """A signal stopped the work. The message says what was saved.
+
+    The command exits with `exit_code`: 130, 143, or 0 if only another process of the run received the signal.
+    """
 
     def __init__(self, number: int | None, kept: str = NOTHING) -> None:
         super().__init__(t("{kept}. Run the same command again to continue.", t(kept)))
         self.exit_code = 128 + number if number else 0
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """For the other processes of the run: the same message and exit code."""
+        """Pickle the message and exit code unchanged, for the other processes of the run."""
         return copyreg.__newobj__, (Stopped, *self.args), {"exit_code": self.exit_code}  # type: ignore[attr-defined]
 
 
 class GracefulStop:
-    """While open, `requested` is None until the first SIGINT or SIGTERM, then its number; the second exits with 128 + its number.
+    """A context manager that defers the first SIGINT or SIGTERM, and exits with 128 + its number on the second.
 
-    While `patient` is False the first signal raises Stopped wherever the main thread is, with `kept`, which says what there is; set it to
-    True before work that must be saved.
+    `requested` is None until the first signal, then its number. While `patient` is False, the first signal instead
+    raises Stopped in the main thread, with `kept` describing what was saved; set it to True before work that must be
+    saved.
 
-    Python runs signal handlers only between bytecodes, so two signals during one long backward pass would look like one.
-    The second is therefore counted by a thread that the C-level handler wakes, and ends the process even inside a kernel.
-    Where several are open, only the innermost sees the signal. Outside the main thread, where Python allows no handlers, it does nothing.
+    Python runs signal handlers only between bytecodes, so two signals during one long backward pass would look like
+    one. The second is therefore counted by a thread that the C-level handler wakes, and ends the process even inside a
+    kernel. If several are nested, only the innermost sees the signal. Outside the main thread, where Python allows no
+    handlers, it does nothing.
     """
 
     def __init__(self, notice: str = NOTICE) -> None:
         self.requested: int | None = None
-        self.patient, self.kept = True, NOTHING
+        self.patient = True
+        self.kept = NOTHING
         self._notice = notice.encode()
         self._previous: dict[signal.Signals, Any] = {}
 
     def is_requested(self) -> bool:
-        """Whether a signal has come."""
+        """Return whether a signal has arrived."""
         return self.requested is not None
 
     def stopped(self, kept: str) -> Stopped:
-        """The exception to raise once everything is saved; `kept` says what that is."""
+        """Return the exception to raise once everything is saved. `kept` describes what that is."""
         return Stopped(self.requested, kept)
 
     def __enter__(self) -> Self:
@@ -82,10 +87,11 @@ class GracefulStop:
         self._read, self._write = socket.socketpair()
         self._write.setblocking(False)
         self._previous_wakeup = signal.set_wakeup_fd(self._write.fileno(), warn_on_full_buffer=False)
-        self._watcher = threading.Thread(target=self._count, name="second-signal", daemon=True)
+        self._watcher = threading.Thread(target=self._exit_on_second_signal, name="second-signal", daemon=True)
         self._watcher.start()
         self._previous = {number: signal.signal(number, self._handle) for number in SIGNALS}
-        self._outer, _open = _open, self
+        self._outer = _open
+        _open = self
         return self
 
     def __exit__(
@@ -103,7 +109,8 @@ class GracefulStop:
         for number, handler in self._previous.items():
             signal.signal(number, handler)
         signal.set_wakeup_fd(self._previous_wakeup)
-        self._previous, _open = {}, self._outer
+        self._previous = {}
+        _open = self._outer
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if self.requested is None:
@@ -112,13 +119,14 @@ class GracefulStop:
                 raise Stopped(number, self.kept)
             os.write(2, self._notice)  # print() is not reentrant, and this may interrupt one
 
-    def _count(self) -> None:
+    def _exit_on_second_signal(self) -> None:
         received = 0
         while numbers := self._read.recv(16):
             for number in numbers:
                 if received and number == signal.SIGTERM and "TORCHELASTIC_RUN_ID" in os.environ:
                     continue  # a scheduler sends it to every process, and torchrun repeats it to ours
-                received += number in SIGNALS
+                if number in SIGNALS:
+                    received += 1
                 if received > 1:
                     os._exit(128 + number)
 
@@ -127,7 +135,7 @@ _open: GracefulStop | None = None
 
 
 def _forget_in_child() -> None:
-    """A forked worker must die of SIGTERM as usual, and its Ctrl-C must not count as its parent's second."""
+    """Restore the handlers in a forked worker: it must die of SIGTERM, and its Ctrl-C must not count for the parent."""
     if _open is not None:
         _open._restore()
 

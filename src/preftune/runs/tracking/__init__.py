@@ -1,1 +1,1 @@
-"""Experiment trackers (`report_to`): a process beside the run copies `metrics.jsonl` to each of them, so none can slow or end the run."""
+"""Experiment trackers (`report_to`). Separate processes copy `metrics.jsonl` to them, so none can disturb the run."""

@@ -1,4 +1,7 @@
-"""The trackers behind one interface. Each imports its package when it starts, and continues an earlier session of the run. No torch."""
+"""TensorBoard, Weights & Biases, Trackio, MLflow and SwanLab behind one interface. Does not import torch.
+
+Each tracker imports its package when it starts, and resumes an earlier session of the run.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from preftune.runs.manifest import Status, flat
 
 @dataclass(frozen=True)
 class TrackedRun:
-    """What a tracker gets to know about a run. `id` stays the same when the run is resumed."""
+    """The description of a run for a tracker. `id` stays the same when the run is resumed."""
 
     id: str
     name: str
@@ -37,23 +40,27 @@ class TrackerTarget(Protocol):
     """One tracker, open for one run."""
 
     place: str
-    """Where to see the run: an address or a command."""
+    """Where to view the run: a URL or a command."""
 
     def log(self, step: int, values: Mapping[str, float]) -> None:
-        """Add the values of one step."""
+        """Log the metrics of one step."""
 
     def show(self, step: int, answers: Answers) -> None:
-        """Add what the model answers after this step."""
+        """Log the model's sample responses after this step."""
 
     def finish(self, status: Status) -> None:
-        """Send what is left and close the run."""
+        """Flush and close the run."""
+
+
+def _indent_as_code(text: str) -> str:
+    return "\n".join(f"    {line}" for line in text.splitlines() or [""])
 
 
 def as_text(answers: Answers) -> str:
-    """Prompts and responses as Markdown, in which they stay text."""
-    block = lambda text: "\n".join(f"    {line}" for line in text.splitlines() or [""])
+    """Render prompts and responses as Markdown, in code blocks so that their content is not interpreted."""
     return "\n\n".join(
-        f"**Prompt**\n\n{block(prompt)}\n\n**Response**\n\n{block(response)}" for prompt, response in answers
+        f"**Prompt**\n\n{_indent_as_code(prompt)}\n\n**Response**\n\n{_indent_as_code(response)}"
+        for prompt, response in answers
     )
 
 
@@ -122,12 +129,12 @@ class Wandb:
         self._run.log({"responses": table, "train/global_step": step})
 
     def finish(self, status: Status) -> None:
-        """Send what is left and close the run."""
+        """Flush and close the run."""
         self._run.finish(exit_code=0 if status in ("finished", "interrupted") else 1)
 
 
 class Trackio:
-    """Trackio, in its own folder on this machine unless its environment variables say otherwise."""
+    """Trackio, which logs to its local folder unless its environment variables say otherwise."""
 
     def __init__(self, run: TrackedRun) -> None:
         import trackio
@@ -149,7 +156,7 @@ class Trackio:
         self._run.log({"responses": table, "train/global_step": step}, step=step)
 
     def finish(self, status: Status) -> None:
-        """Send what is left and close the run."""
+        """Flush and close the run."""
         self._run.finish()
 
 
@@ -157,7 +164,8 @@ class SwanLab:
     """SwanLab; without an API key the run is written to `swanlog/` of the run's folder, for `swanlab sync`."""
 
     def __init__(self, run: TrackedRun) -> None:
-        # SwanLab would parse this variable as its whole `project` section, and fail. Trackers have a process of their own.
+        # SwanLab would parse this variable as its whole `project` section and fail. Removing it affects only this
+        # tracker's process.
         project = os.environ.pop("SWANLAB_PROJECT", "preftune")
         import swanlab
 
@@ -177,9 +185,10 @@ class SwanLab:
         )
         lacks_key = settings.mode == "online" and settings.api_key is None
         try:
-            self._run = (
-                init(mode="offline") if lacks_key or settings.mode == "offline" else init(id=run.id, resume="allow")
-            )
+            if lacks_key or settings.mode == "offline":
+                self._run = init(mode="offline")
+            else:
+                self._run = init(id=run.id, resume="allow")
         except swanlab.exceptions.AuthenticationError:
             self._run = init(mode="offline")
         self.place = self._run.url if self._run.mode == "online" else f"swanlab sync {self._run.dir}"
@@ -193,7 +202,7 @@ class SwanLab:
         self._run.log({"responses": swanlab.Text(as_text(answers))}, step=step)
 
     def finish(self, status: Status) -> None:
-        """Send what is left and close the run."""
+        """Flush and close the run."""
         self._run.finish(state={"finished": "success", "interrupted": "aborted"}.get(status, "crashed"))
 
 
@@ -206,19 +215,18 @@ class MLflow:
 
         self._metric, self._client = Metric, mlflow.MlflowClient()
         mlflow.set_experiment(run.project or os.environ.get("MLFLOW_EXPERIMENT_NAME", "preftune"))
-        earlier = mlflow.search_runs(filter_string=f"tags.preftune = '{run.id}'", output_format="list")
-        if earlier:
-            self._id = earlier[0].info.run_id
+        existing = mlflow.search_runs(filter_string=f"tags.preftune = '{run.id}'", output_format="list")
+        if existing:
+            self._id = existing[0].info.run_id
             self._client.update_run(self._id, status="RUNNING")
         else:
             self._id = mlflow.start_run(run_name=run.name, tags={"preftune": run.id}).info.run_id
             settings = [Param(mlflow_name(key), str(value)[:6000]) for key, value in flat(run.config)]
-            for start in range(0, len(settings), 100):  # the most that MLflow takes at once
+            for start in range(0, len(settings), 100):  # MLflow's batch limit
                 self._client.log_batch(self._id, params=settings[start : start + 100])
-        page = (
-            "" if find_spec("flask") else "pip install mlflow && "
-        )  # mlflow-skinny writes without it, and shows nothing
-        self.place = f"{page}mlflow ui --backend-store-uri {mlflow.get_tracking_uri()}"
+        # mlflow-skinny can log without Flask, but has no UI.
+        install = "" if find_spec("flask") else "pip install mlflow && "
+        self.place = f"{install}mlflow ui --backend-store-uri {mlflow.get_tracking_uri()}"
 
     def log(self, step: int, values: Mapping[str, float]) -> None:
         now = int(time.time() * 1000)
@@ -230,13 +238,16 @@ class MLflow:
         self._client.log_text(self._id, as_text(answers), f"responses/step-{step:08}.md")
 
     def finish(self, status: Status) -> None:
-        """Say how the run ended."""
+        """Record how the run ended."""
         ends = {"finished": "FINISHED", "interrupted": "KILLED"}
         self._client.set_terminated(self._id, ends.get(status, "FAILED"))
 
 
 def mlflow_name(name: str) -> str:
-    """The name as MLflow takes it. Judges and columns may have other characters: they become `_`, and a suffix keeps such names apart."""
+    """Return a name that MLflow accepts.
+
+    Names of judges and columns may have other characters. These become `_`, and a hash suffix keeps names distinct.
+    """
     plain = re.sub(r"[^\w.\- :/]", "_", name)
     if posixpath.normpath(plain) != plain or plain.startswith(("/", "..")):
         plain = re.sub(r"[/.]+", "_", plain)
@@ -252,4 +263,4 @@ TARGETS: dict[str, Callable[[TrackedRun], TrackerTarget]] = {
     "mlflow": MLflow,
     "swanlab": SwanLab,
 }
-"""By name in `report_to`, which is the name of the package too."""
+"""The trackers by their name in `report_to`, which is also the name of their package."""

@@ -1,7 +1,8 @@
-"""The trackers of a run, each in a process beside it that copies `metrics.jsonl`. No torch.
+"""Run each experiment tracker in a separate process that mirrors `metrics.jsonl`. Does not import torch.
 
-`python -m preftune.runs.tracking.trackers OUTPUT TRACKER` ends when the run closes its standard input, when the run's process is gone, or
-when the tracker fails. What it sent is in `OUTPUT/trackers/TRACKER.json`, so that a resumed run continues from there.
+`python -m preftune.runs.tracking.trackers OUTPUT TRACKER` ends when the run closes its standard input, when the run's
+process is gone, or when the tracker fails. Its progress is saved in `OUTPUT/trackers/TRACKER.json`, so that a resumed
+run continues from there.
 """
 
 from __future__ import annotations
@@ -26,12 +27,13 @@ from preftune.config.foreign import METRICS, METRICS_OF_PREFERENCES
 from preftune.language import t
 from preftune.runs.directory import RESPONSES_FILE
 from preftune.runs.durable import replace_file
-from preftune.runs.manifest import read_manifest, without_secrets
+from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import METRICS_FILE, MetricsReader
+from preftune.runs.redaction import without_secrets
 from preftune.runs.tracking.targets import TARGETS, TrackedRun, TrackerTarget
 
 PATIENCE = 30.0
-"""Seconds that a finished run waits for its trackers. After that they go on alone."""
+"""Seconds that a finished run waits for its trackers. After that they continue in the background."""
 COMMAND = (sys.executable, "-m", "preftune.runs.tracking.trackers")
 QUIET = {"MLFLOW_DISABLE_TELEMETRY": "true", "WANDB_ERROR_REPORTING": "false", "WANDB_SILENT": "true"}
 
@@ -39,11 +41,13 @@ QUIET = {"MLFLOW_DISABLE_TELEMETRY": "true", "WANDB_ERROR_REPORTING": "false", "
 class Trackers:
     """`with Trackers(names, output, say) as trackers:` mirrors the run in `output`; `say` prints a line for the user.
 
-    Nothing here waits for a tracker or raises because of one, except that the end of the block waits up to PATIENCE seconds.
+    Nothing here waits for a tracker or raises because of one, except that the end of the block waits up to
+    `SHUTDOWN_WAIT_SECONDS`.
     """
 
     def __init__(self, names: Sequence[str], output: Path, say: Callable[[str], None]) -> None:
-        self._output, self._say = output, say
+        self._output = output
+        self._say = say
         self._names = [name for name in dict.fromkeys(names) if self._installed(name)]
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._started = False
@@ -61,13 +65,13 @@ class Trackers:
         return self
 
     def update(self) -> None:
-        """Start the trackers at the first call; later report news of them. Call it after a row was added to the metrics."""
+        """Start the trackers on the first call, and report their status. Call it after appending a metrics row."""
         if not self._started:
             self._started = True
             for name in self._names:
                 self._start(name)
         for name in list(self._running):
-            self._news(name)
+            self._report_status(name)
 
     def _start(self, name: str) -> None:
         folder = self._output / FOLDER
@@ -86,27 +90,28 @@ class Trackers:
         except OSError as error:
             self._say(t("{name} could not start ({error}). The run continues without it.", name, error.strerror))
 
-    def _news(self, name: str) -> None:
-        """Say where to see the run, once, or why the tracker ended."""
+    def _report_status(self, name: str) -> None:
+        """Print where to view the run (once), or why the tracker ended."""
         code = self._running[name].poll()
         if code is None and name not in self._unseen:
             return
-        memory = read_memory(self._output, name)
+        state = read_memory(self._output, name)
         if code:
             del self._running[name]
-            why = memory.error if memory and memory.error else t("exit code {code}", code)
+            reason = state.error if state and state.error else t("exit code {code}", code)
             log = self._output / FOLDER / f"{name}.log"
             self._say(
                 t(
-                    "{name} stopped ({why}). The run continues without it, and metrics.jsonl has everything. Details: {log}",
+                    "{name} stopped ({why}). The run continues without it, and metrics.jsonl has everything. "
+                    "Details: {log}",
                     name,
-                    why,
+                    reason,
                     log,
                 )
             )
-        elif memory and memory.place and name in self._unseen:
+        elif state and state.place and name in self._unseen:
             self._unseen.remove(name)
-            self._say(f"{name}: {memory.place}")
+            self._say(f"{name}: {state.place}")
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -122,9 +127,9 @@ class Trackers:
         for name, process in list(self._running.items()):
             try:
                 process.wait(max(0.0, deadline - time.monotonic()))
-                self._news(name)
+                self._report_status(name)
             except subprocess.TimeoutExpired:
-                process.returncode = 0  # it ends by itself: no warning about a child that still runs
+                process.returncode = 0  # it exits by itself; this avoids a warning about a running child
                 self._say(
                     t(
                         "{name} is not done after {patience:.0f} seconds: it continues in the background.",
@@ -136,7 +141,7 @@ class Trackers:
 
 FOLDER = "trackers"
 EVERY = 1.0
-"""Seconds between two looks at the file."""
+"""Seconds between polls of the metrics file."""
 LAST_CALL = 900.0
 """Seconds that a tracker has to send what is left after the run ended."""
 _NOT_METRICS = {"step", "kind"}
@@ -144,7 +149,7 @@ _NOT_METRICS = {"step", "kind"}
 
 @dataclass
 class Memory:
-    """What was sent: the run's id in the tracker, the last step of each kind of row, where to see the run, and why sending ended."""
+    """A tracker's progress: its run id, the last step sent for each kind of row, its URL, and why sending failed."""
 
     id: str
     train: int = -1
@@ -156,12 +161,12 @@ class Memory:
 
 
 def memory_file(output: Path, tracker: str) -> Path:
-    """Where the state of a tracker is kept."""
+    """Return the path of a tracker's state file."""
     return output / FOLDER / f"{tracker}.json"
 
 
 def read_memory(output: Path, tracker: str) -> Memory | None:
-    """What the process of this tracker wrote last; None if it has not started yet, or if the file is damaged."""
+    """Read a tracker's saved state, or return None if it has not started or the file is corrupt."""
     try:
         return Memory(**json.loads(memory_file(output, tracker).read_bytes()))
     except (OSError, ValueError, TypeError):
@@ -171,68 +176,80 @@ def read_memory(output: Path, tracker: str) -> Memory | None:
 def follow(
     output: Path, tracker: str, ended: threading.Event, opener: Callable[[TrackedRun], TrackerTarget] | None = None
 ) -> None:
-    """Copy all rows of the run in `output` to the tracker until `ended` is set, and those that are there then."""
+    """Copy the metrics of the run in `output` to the tracker until `ended` is set, then copy the remaining ones."""
     file = memory_file(output, tracker)
-    memory = read_memory(output, tracker) or Memory(uuid.uuid4().hex[:12])
-    save = lambda: replace_file(file, json.dumps(asdict(memory)).encode())
-    memory.error = ""
+    state = read_memory(output, tracker) or Memory(uuid.uuid4().hex[:12])
+
+    def save() -> None:
+        replace_file(file, json.dumps(asdict(state)).encode())
+
+    state.error = ""
     try:
         manifest = read_manifest(output)
         assert manifest is not None
         config = manifest.config
         name = config.get("run_name") or output.resolve().name
-        target = (opener or TARGETS[tracker])(
-            TrackedRun(memory.id, name, config.get("project"), output, {"method": manifest.method, **config})
-        )
-        memory.place = target.place
+        open_target = opener or TARGETS[tracker]
+        run = TrackedRun(state.id, name, config.get("project"), output, {"method": manifest.method, **config})
+        target = open_target(run)
+        state.place = target.place
         save()
-        metrics, count, last = MetricsReader(output / METRICS_FILE), 0, False
+        metrics = MetricsReader(output / METRICS_FILE)
+        count = 0
+        last = False
         while not last:
             last = ended.wait(EVERY)
-            new, sent = metrics.rows()[count:], False
-            count += len(new)
-            for row in new:
-                if row["step"] > getattr(memory, row["kind"]):  # a resumed run repeats some steps
+            new_rows = metrics.rows()[count:]
+            count += len(new_rows)
+            sent = False
+            for row in new_rows:
+                if row["step"] > getattr(state, row["kind"]):  # a resumed run repeats some steps
                     target.log(row["step"], tracked(row))
-                    setattr(memory, row["kind"], row["step"])
+                    setattr(state, row["kind"], row["step"])
                     sent = True
             ending = read_manifest(output)
             finished = last and ending is not None and ending.status == "finished"
-            for step, answers in _answers(output, memory.train if finished else None):
-                if step > memory.answers:
+            for step, answers in _answers(output, state.train if finished else None):
+                if step > state.answers:
                     target.show(step, answers)
-                    memory.answers, sent = step, True
+                    state.answers = step
+                    sent = True
             if sent:
                 save()
         target.finish("failed" if ending is None or ending.status == "running" else ending.status)
     except BaseException as error:
-        memory.error = without_secrets(" ".join(f"{type(error).__name__}: {error}".split())[:300])
+        state.error = without_secrets(" ".join(f"{type(error).__name__}: {error}".split())[:300])
         save()
         raise
 
 
 def _answers(output: Path, newest: int | None) -> list[tuple[int, list[tuple[str, str]]]]:
-    """The model's responses to the prompts that the report shows, by step: 0 is before training. `newest` is the last step of a run that
-    is finished."""
+    """Return the model's sample responses by step, where 0 is before training.
+
+    `newest` is the last step of a finished run, and None otherwise.
+    """
     file = output / RESPONSES_FILE
-    responses = json.loads(file.read_bytes())["responses"] if file.exists() else []
-    found: dict[int, list[tuple[str, str]]] = {}
-    for one in responses:
-        turns = one["prompt"]
-        prompt = (
-            turns if isinstance(turns, str) else "\n\n".join(f"{turn['role']}: {turn['content']}" for turn in turns)
-        )
-        texts = {0: one.get("before"), **{int(step): text for step, text in one.get("during", {}).items()}}
-        texts |= {} if newest is None else {newest: one.get("after")}
+    if not file.exists():
+        return []
+    by_step: dict[int, list[tuple[str, str]]] = {}
+    for entry in json.loads(file.read_bytes())["responses"]:
+        prompt = entry["prompt"]
+        if not isinstance(prompt, str):
+            prompt = "\n\n".join(f"{turn['role']}: {turn['content']}" for turn in prompt)
+        texts = {0: entry.get("before"), **{int(step): text for step, text in entry.get("during", {}).items()}}
+        if newest is not None:
+            texts[newest] = entry.get("after")
         for step, text in texts.items():
             if text is not None:
-                found.setdefault(step, []).append((prompt, text))
-    return sorted(found.items())
+                by_step.setdefault(step, []).append((prompt, text))
+    return sorted(by_step.items())
 
 
 def tracked(row: Mapping[str, Any]) -> dict[str, float]:
-    """The numbers of a row of `metrics.jsonl` under their names in a tracker: `train/loss`, `eval/rewards/accuracies`."""
-    names = METRICS | METRICS_OF_PREFERENCES if "logp_chosen" in row or "kl" in row else METRICS
+    """Return a metrics row's numbers under their tracker names, such as `train/loss` and `eval/rewards/accuracies`."""
+    names = METRICS
+    if "logp_chosen" in row or "kl" in row:
+        names = METRICS | METRICS_OF_PREFERENCES
     numbers = {
         key: float(value) for key, value in row.items() if key not in _NOT_METRICS and isinstance(value, int | float)
     }
@@ -242,13 +259,15 @@ def tracked(row: Mapping[str, Any]) -> dict[str, float]:
 
 
 def main() -> None:
-    """Follow until the run ends. Leaves without waiting for the tracker's own threads."""
-    output, tracker, run = Path(sys.argv[1]), sys.argv[2], os.getppid()
+    """Mirror the metrics until the run ends, then exit without waiting for the tracker's threads."""
+    output = Path(sys.argv[1])
+    tracker = sys.argv[2]
+    parent_pid = os.getppid()
     ended = threading.Event()
 
     def watch() -> None:
-        """The run closes our standard input. If it was killed, one of its workers may hold that open."""
-        while not select([sys.stdin], [], [], EVERY)[0] and os.getppid() == run:
+        """Wait until the run closes standard input or dies: if it was killed, a worker may keep the pipe open."""
+        while not select([sys.stdin], [], [], EVERY)[0] and os.getppid() == parent_pid:
             pass
         ended.set()
         time.sleep(LAST_CALL)
