@@ -1,4 +1,4 @@
-"""The one error a user may see, and the exit codes of the command line."""
+"""User-facing errors, and the exit codes of the command line."""
 
 import errno
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ class UserError(Exception):
 
     @property
     def message(self) -> str:
-        """All of it as one message."""
+        """The location, problem and fix as one translatable message."""
         line = t("{where}: {what}", self.where, self.what) if self.where else self.what
         return t("{line:.}. {fix}", line, self.fix) if self.fix else line
 
@@ -43,11 +43,11 @@ class UserErrors(UserError):
 
 
 def out_of_memory(error: BaseException) -> bool:
-    """Whether the error says that memory ran out, of the CPU or of a GPU (torch raises a RuntimeError for both)."""
+    """Return whether `error` is a CPU or GPU out-of-memory (OOM) error. PyTorch raises RuntimeError for both."""
     message = str(error).lower()
-    return isinstance(error, MemoryError) or (
-        isinstance(error, RuntimeError) and any(words in message for words in ("allocate memory", "out of memory"))
-    )
+    if isinstance(error, MemoryError):
+        return True
+    return isinstance(error, RuntimeError) and ("allocate memory" in message or "out of memory" in message)
 
 
 _FIXES = {
@@ -62,13 +62,16 @@ _DISK_ERRORS = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT, errno.EROFS)
 
 
 def user_error(error: BaseException) -> UserError | None:
-    """The one-line error for an exception of Python or PyTorch that the user can fix: memory, disk or files. None for all others."""
+    """Convert a memory, disk or file error that the user can fix to a UserError. Return None for any other error."""
     if isinstance(error, OSError) and (error.filename is not None or error.errno in _DISK_ERRORS):
         return UserError(
             error.strerror or str(error), where=str(error.filename or ""), fix=_FIXES.get(error.errno or 0, "")
         )
     if out_of_memory(error):
-        fix = "Lower tokens_per_microbatch and max_length (when sampling: the KV cache, cache_gb), or take a smaller model."
+        fix = (
+            "Lower tokens_per_microbatch and max_length (when sampling: the KV "
+            "cache, cache_gb), or take a smaller model."
+        )
         return UserError("out of memory", fix=fix)
     return None
 

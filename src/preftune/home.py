@@ -7,6 +7,7 @@ from pathlib import Path
 
 
 def cache_home() -> Path:
-    """`$PREFTUNE_CACHE`, else `preftune` in the user's cache directory. It can be removed at any time."""
-    chosen = os.environ.get("PREFTUNE_CACHE")
-    return Path(chosen) if chosen else Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "preftune"
+    """Return `$PREFTUNE_CACHE`, or `preftune` in the user's cache directory. It is safe to delete at any time."""
+    if configured := os.environ.get("PREFTUNE_CACHE"):
+        return Path(configured)
+    return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "preftune"

@@ -1,6 +1,7 @@
-"""Messages are values: a template and its fields. They are written as text where somebody reads them, in the reader's language.
+"""Localization (i18n). A message keeps its template and fields, so it can be rendered in each reader's language.
 
-English needs no catalogue. The others are gettext files, `languages/zh.po`, which `python -m tests.catalogue` completes.
+English needs no catalogue. Other languages are gettext files such as `languages/zh.po`, which `python -m
+tests.catalogue` updates.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cache, reduce
+from functools import cache
 from gettext import GNUTranslations, NullTranslations
 from io import BytesIO
 from numbers import Integral, Real
@@ -24,27 +25,32 @@ _chosen: ContextVar[str | None] = ContextVar("language", default=None)
 
 
 class Message(str):
-    """A text that knows what it was made of, so that `t` can say it in other languages. Make it with `t` or `plural`."""
+    """A string that keeps its template and fields, so that `t` can translate it. Create it with `t` or `plural`."""
 
     forms: tuple[str, ...]
     fields: Mapping[str, Any]
 
     def __new__(cls, forms: tuple[str, ...], fields: Mapping[str, Any]) -> Self:
-        known = _catalogue(language())
-        template = (
-            known.ngettext(forms[0], forms[1], fields["n"]) if len(forms) > 1 else forms[0] and known.gettext(forms[0])
-        )
-        shown = {name: t(value) if isinstance(value, Message) else value for name, value in fields.items()}
-        made = super().__new__(cls, template.format(**shown) if fields else template)
-        made.forms, made.fields = forms, fields
-        return made
+        catalogue = _catalogue(language())
+        if len(forms) > 1:
+            template = catalogue.ngettext(forms[0], forms[1], fields["n"])
+        else:
+            template = forms[0] and catalogue.gettext(forms[0])  # gettext("") would return the catalogue's header
+        translated = {name: t(value) if isinstance(value, Message) else value for name, value in fields.items()}
+        message = super().__new__(cls, template.format(**translated) if fields else template)
+        message.forms = forms
+        message.fields = fields
+        return message
 
     def __format__(self, spec: str) -> str:
-        """In a template `{text:A}` begins with a capital letter, `{text:a}` with a small one, and `{text:.}` has no full stop."""
+        """Support `{text:A}` (capitalize), `{text:a}` (lowercase the first letter) and `{text:.}` (no full stop)."""
         if spec == ".":
             return self.rstrip(".。")
-        first = {"A": str.upper, "a": str.lower}.get(spec)
-        return first(self[:1]) + self[1:] if first else super().__format__(spec)
+        if spec == "A":
+            return self[:1].upper() + self[1:]
+        if spec == "a":
+            return self[:1].lower() + self[1:]
+        return super().__format__(spec)
 
     def __add__(self, other: str) -> str:
         return t("{text}{more}", self, other)
@@ -57,35 +63,42 @@ class Message(str):
 
 
 def t(text: str, /, *values: Any, **fields: Any) -> str:
-    """The message `t("no {column} in {file}", column, file)`, in the present language.
+    """Translate a message into the current language, as in `t("no {column} in {file}", column, file)`.
 
-    Values fill the places in their order. Those that are messages are translated too, and all others stay as they are.
+    Positional values fill the placeholders in order. Values that are messages are translated too; others are unchanged.
     """
-    return Message(
-        *((text.forms, text.fields) if isinstance(text, Message) else ((text,), _filled(text, values) | fields))
-    )
+    if isinstance(text, Message):
+        return Message(text.forms, text.fields)
+    return Message((text,), _filled(text, values) | fields)
 
 
 def plural(one: str, several: str, /, *values: Any, **fields: Any) -> str:
-    """`t` with a form for one: the field `n` is the number that decides."""
+    """Translate a message with a singular and a plural form. The field `n` selects the form."""
     return Message((one, several), _filled(several, values) | fields)
 
 
 def listed(parts: Iterable[str], between: str = ", ") -> str:
-    """`between.join(parts)` as a message. Between sentences, in English, is a space."""
-    one_more = lambda text, part: (
-        t("{text} {part}", text, part) if between == " " else t("{text}{between}{part}", text, t(between), part)
-    )
-    return reduce(lambda text, part: one_more(text, part) if text else part, parts, "")
+    """Return `between.join(parts)` as a translatable message. Use a space to join sentences."""
+    text = ""
+    for part in parts:
+        if not text:
+            text = part
+        elif between == " ":
+            text = t("{text} {part}", text, part)
+        else:
+            text = t("{text}{between}{part}", text, t(between), part)
+    return text
 
 
 def to_json(text: str) -> Any:
-    """A text for a JSON file. A message with fields brings all that it takes to say it in another language."""
-    return _whole(text) if isinstance(text, Message) and text.fields else str(text)
+    """Serialize a text for JSON. A message with fields keeps its template, so it can be translated later."""
+    if isinstance(text, Message) and text.fields:
+        return _whole(text)
+    return str(text)
 
 
 def from_json(stored: Any) -> str:
-    """The text that `to_json` stored, in the present language."""
+    """Restore a text stored by `message_to_json`, in the current language."""
     if not isinstance(stored, Mapping):
         return t(stored)
     return Message(
@@ -103,16 +116,18 @@ def _whole(text: Message) -> dict[str, Any]:
 
 
 def _as_field(value: Any) -> Any:
-    """A message is marked as one, also without fields: any other text in a message stays as it is."""
+    """Serialize a field. A message is marked as one even without fields, because other strings are not translated."""
     if isinstance(value, Message):
         return _whole(value)
-    if isinstance(value, Real):  # also those of NumPy
+    if isinstance(value, Real):  # includes NumPy scalars
         return int(value) if isinstance(value, Integral) else float(value)
     return str(value)
 
 
 def _filled(text: str, values: tuple[Any, ...]) -> dict[str, Any]:
-    return dict(zip(_places(text), values, strict=True)) if values else {}
+    if not values:
+        return {}
+    return dict(zip(_places(text), values, strict=True))
 
 
 @cache
@@ -124,19 +139,19 @@ def _places(text: str) -> tuple[str, ...]:
 def _catalogue(code: str) -> NullTranslations:
     if code == "en":
         return NullTranslations()
-    import polib  # reads what translators write, so there is nothing to compile
+    import polib  # reads .po files directly, so there is no compile step
 
     return GNUTranslations(BytesIO(polib.pofile(str(CATALOGUES / f"{code}.po")).to_binary()))
 
 
 def language() -> str:
-    """The present language: English outside of `speaking`."""
+    """Return the current language code: English outside `use_language`."""
     return _chosen.get() or "en"
 
 
 @contextmanager
 def speaking(code: str | None = None) -> Iterator[None]:
-    """In this block `t` speaks the language. None: that of the block around it, else that of the user's terminal."""
+    """Set the language of `t` within the block. None keeps the enclosing block's language, or uses the terminal's."""
     token = _chosen.set(code or _chosen.get() or of_environment())
     try:
         yield
@@ -145,12 +160,12 @@ def speaking(code: str | None = None) -> Iterator[None]:
 
 
 def of_environment() -> str:
-    """The language of the user's terminal, as LC_ALL, LC_MESSAGES or LANG name it; English if there are no words for it."""
+    """Return the terminal's language from LC_ALL, LC_MESSAGES or LANG, or English if it is not supported."""
     locale = next(filter(None, map(os.environ.get, ("LC_ALL", "LC_MESSAGES", "LANG"))), "")
     return next((code for code in LANGUAGES if locale.lower().startswith(code)), "en")
 
 
 def spoken(text: str) -> str:
-    """A message in the language of the terminal."""
+    """Translate a message into the terminal's language."""
     with speaking(of_environment()):
         return t(text)

@@ -1,7 +1,7 @@
-"""Estimates with confidence intervals: numpy, scipy and statsmodels only.
+"""Estimates with confidence intervals (Wilson, cluster bootstrap), e-values and calibration, in NumPy and SciPy.
 
-Responses to the same prompt are not independent. Pass what groups the values (the prompt, the annotator) as `clusters`, otherwise the
-interval is much too narrow.
+Responses to the same prompt are not independent. Pass what groups the values (the prompt, the annotator) as `clusters`,
+otherwise the interval is much too narrow.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Clusters = Sequence[Any] | NDArray[Any] | None
 BOOTSTRAP_CELLS = 4_000_000  # numbers in memory at once while resampling: 32 MB
 
 STAKES = np.linspace(-0.995, 0.995, 200)
-"""What the gambler of `evidence` sets on the first model, as a share of his money; below 0 he bets on the second one."""
+"""The fractions of wealth that `betting_e_value` bets on the first model. Negative fractions bet on the second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,18 +41,20 @@ class Estimate:
 
 
 def as_json(value: Any) -> Any:
-    """Figures as JSON data, with null for NaN and infinity."""
+    """Return nested metrics as JSON data, with null for NaN and infinity."""
     if isinstance(value, dict):
         return {name: as_json(inner) for name, inner in value.items()}
     if isinstance(value, list | tuple):
         return [as_json(inner) for inner in value]
-    return None if isinstance(value, float) and not np.isfinite(value) else value
+    if isinstance(value, float) and not np.isfinite(value):
+        return None
+    return value
 
 
 def proportion_ci(successes: float, n: int, level: float = 0.95) -> Estimate:
-    """Wilson's score interval for a proportion of `n` independent trials. Ties count as half a success; `n` = 0 gives NaN.
+    """Return Wilson's score interval for a proportion of `n` independent trials.
 
-    Raises ValueError unless 0 <= successes <= n and 0 < level < 1.
+    Ties count as half a success, and `n` = 0 gives NaN. Raises ValueError unless 0 <= successes <= n and 0 < level < 1.
     """
     _check(level)
     if not 0 <= successes <= n:
@@ -68,10 +70,11 @@ def proportion_ci(successes: float, n: int, level: float = 0.95) -> Estimate:
 def clustered_mean_ci(
     values: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0
 ) -> Estimate:
-    """Mean of `values` (one-dimensional) with a bootstrap interval that resamples whole clusters.
+    """Return the mean of one-dimensional `values` with a bootstrap interval that resamples whole clusters.
 
-    Every value has the same weight, so a larger cluster counts more. With fewer than about 15 clusters the interval is only rough.
-    When all clusters have the same mean its width is zero (for proportions `share_ci` does better); one cluster gives no interval.
+    Every value has the same weight, so a larger cluster counts more. With fewer than about 15 clusters the interval is
+    only rough. When all clusters have the same mean its width is zero (for proportions `share_ci` does better); one
+    cluster gives no interval.
 
     Raises ValueError for values that are not finite, lists of different lengths, a level outside (0, 1) or no rounds.
     """
@@ -82,7 +85,8 @@ def clustered_mean_ci(
     mean = float(x[0] + (x - x[0]).mean())  # exact when all values are equal
     if count == 1:
         return Estimate(mean, np.nan, np.nan, x.size, 1, level, "no interval: all values come from one cluster")
-    sums, sizes = (np.bincount(index, weights).astype(np.float64) for weights in (x - mean, None))
+    sums = np.bincount(index, x - mean).astype(np.float64)
+    sizes = np.bincount(index).astype(np.float64)
     means = mean + _resampled_means(sums, sizes, rounds, np.random.default_rng(seed))
     low, high = expanded_percentiles(means, count, level)
     return Estimate(mean, low, high, x.size, count, level, f"bootstrap over {count} clusters")
@@ -96,10 +100,10 @@ def clustered_ci(
     rounds: int = 1000,
     seed: int = 0,
 ) -> Estimate:
-    """Any statistic of `size` values, with the same kind of interval as `clustered_mean_ci`.
+    """Return any statistic of `size` values with a cluster-bootstrap interval, like `clustered_mean_ci`.
 
-    `statistic` takes indices of values (an index may occur several times) and returns a number. Resamples where the result is not finite
-    are left out, and `method` counts them; if they are half of all or more, there is no interval.
+    `statistic` takes indices of values (an index may occur several times) and returns a number. Resamples where the
+    result is not finite are left out, and `method` counts them; if they are half of all or more, there is no interval.
 
     Raises ValueError for lists of different lengths, a level outside (0, 1) or no rounds.
     """
@@ -108,20 +112,23 @@ def clustered_ci(
         return Estimate(np.nan, np.nan, np.nan, 0, 0, level, "no values")
     value = float(statistic(np.arange(size)))
     if count == 1 or not np.isfinite(value):
-        why = "all values come from one cluster" if count == 1 else "the figure is not defined for these values"
-        return Estimate(value, np.nan, np.nan, size, count, level, f"no interval: {why}")
-    rng, share = np.random.default_rng(seed), np.full(count, 1 / count)
-    resampled = np.array(
-        [statistic(np.repeat(np.arange(size), rng.multinomial(count, share)[index])) for _ in range(rounds)],
-        dtype=float,
-    )
+        reason = "all values come from one cluster" if count == 1 else "the figure is not defined for these values"
+        return Estimate(value, np.nan, np.nan, size, count, level, f"no interval: {reason}")
+    rng = np.random.default_rng(seed)
+    probabilities = np.full(count, 1 / count)
+    resampled = np.empty(rounds, dtype=float)
+    for round_index in range(rounds):
+        repeats = rng.multinomial(count, probabilities)[index]
+        resampled[round_index] = statistic(np.repeat(np.arange(size), repeats))
     finite = resampled[np.isfinite(resampled)]
     if 2 * finite.size <= rounds:
         return Estimate(
             value, np.nan, np.nan, size, count, level, "no interval: the figure is not defined for most resamples"
         )
     low, high = expanded_percentiles(finite, count, level)
-    note = f", {rounds - finite.size} of {rounds} resamples left out" if finite.size < rounds else ""
+    note = ""
+    if finite.size < rounds:
+        note = f", {rounds - finite.size} of {rounds} resamples left out"
     return Estimate(value, low, high, size, count, level, f"bootstrap over {count} clusters{note}")
 
 
@@ -133,7 +140,7 @@ def paired_difference_ci(
     rounds: int = 2000,
     seed: int = 0,
 ) -> Estimate:
-    """Mean of `after - before` for paired values (the same prompts both times), with the interval of `clustered_mean_ci`."""
+    """Return the mean of `after - before` for paired values, with the interval of `clustered_mean_ci`."""
     a, b = _finite(after, "after"), _finite(before, "before")
     if a.shape != b.shape:
         raise ValueError(f"pairs need equally many values: {a.size} after, {b.size} before")
@@ -141,12 +148,12 @@ def paired_difference_ci(
 
 
 def correctness(margins: ArrayLike) -> Floats:
-    """1 where a margin (chosen minus rejected) is above 0, 0 where it is below 0, and 0.5 for a tie."""
+    """Return 1 where a margin (chosen minus rejected) is positive, 0 where it is negative, and 0.5 for a tie."""
     return 0.5 + 0.5 * np.sign(_finite(margins, "margins"))
 
 
 def accuracy(margins: ArrayLike) -> float:
-    """The share of pairs with a positive margin; a tie counts 0.5. NaN without pairs."""
+    """Return the fraction of pairs with a positive margin, counting a tie as 0.5, or NaN without pairs."""
     right = correctness(margins)
     return float(right.mean()) if right.size else float("nan")
 
@@ -154,7 +161,7 @@ def accuracy(margins: ArrayLike) -> float:
 def accuracy_ci(
     margins: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0
 ) -> Estimate:
-    """Accuracy with its interval: Wilson's for independent pairs, that of `share_ci` with `clusters`."""
+    """Return the accuracy with Wilson's interval for independent pairs, or that of `share_ci` with `clusters`."""
     right = correctness(margins)
     if clusters is None:
         return proportion_ci(float(right.sum()), right.size, level)
@@ -164,10 +171,10 @@ def accuracy_ci(
 def share_ci(
     shares: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0
 ) -> Estimate:
-    """The mean of values from 0 to 1 with the interval of `clustered_mean_ci`.
+    """Return the mean of values in [0, 1] with the interval of `clustered_mean_ci`.
 
-    When all clusters have the same mean (for example, all answers are right), the bootstrap interval has no width. Then the result is
-    Wilson's interval with one trial per cluster.
+    When all clusters have the same mean (for example, all answers are right), the bootstrap interval has no width. Then
+    the result is Wilson's interval with one trial per cluster.
     """
     estimate = clustered_mean_ci(shares, clusters, level, rounds, seed)
     if estimate.clusters < 2 or estimate.high - estimate.low > 1e-9:
@@ -178,37 +185,39 @@ def share_ci(
 
 
 def holm(chances: Floats) -> Floats:
-    """P-values of several tests after Holm's correction (1979). `statsmodels` has it too, but collects garbage at every call."""
-    order, corrected = np.argsort(chances), np.empty(len(chances))
+    """Return Holm-corrected p-values (Holm, 1979). The `statsmodels` version runs garbage collection on every call."""
+    order = np.argsort(chances)
+    corrected = np.empty(len(chances))
     corrected[order] = np.maximum.accumulate(chances[order] * np.arange(len(chances), 0, -1)).clip(max=1)
     return corrected
 
 
 def evidence(outcomes: ArrayLike, times: ArrayLike = 1, mean: float = 0.5) -> Floats:
-    """How strongly [..., N] outcomes from 0 to 1 speak against this mean, `times` each: a test that may be looked at again and again.
+    """Return the e-value against `mean` of [..., N] outcomes in [0, 1], each observed `times` times.
 
-    It is the money of a gambler who begins with 1 and bets on every outcome at fair odds (arXiv:2010.09686), the average over many fixed
-    stakes. However often one looks and whenever one stops: if the mean is true, he ever has 1 / alpha with a probability of alpha at most.
+    This is the wealth of a gambler who starts with 1 and bets on every outcome at fair odds (arXiv:2010.09686),
+    averaged over many fixed stakes. The test is anytime-valid: if the mean is true, the wealth ever reaches 1 / alpha
+    with probability at most alpha, under any stopping rule.
     """
     stakes = np.where(STAKES > 0, STAKES / mean, STAKES / (1 - mean))
-    logs = (
-        np.asarray(times)[..., None] * np.log1p(stakes * (np.asarray(outcomes, dtype=np.float64) - mean)[..., None])
-    ).sum(-2)
+    deviations = np.asarray(outcomes, dtype=np.float64) - mean
+    logs = (np.asarray(times)[..., None] * np.log1p(stakes * deviations[..., None])).sum(-2)
     wealth = np.exp(np.minimum(logs, 700))  # stays finite
     averaged: Floats = np.average(wealth, axis=-1, weights=1 - STAKES**2)
     return averaged
 
 
 def confidence(margins: ArrayLike) -> Floats:
-    """The reward model's probability for the response it prefers: sigmoid(|margin|), from 0.5 to 1 (Bradley-Terry)."""
+    """Return the Bradley-Terry probability of the higher-scored response: sigmoid(|margin|), from 0.5 to 1."""
     return expit(np.abs(_finite(margins, "margins")))
 
 
 def expected_calibration_error(confidences: ArrayLike, correct: ArrayLike, bins: int = 10, least: float = 0.5) -> float:
-    """Expected calibration error: sum over equal bins on [`least`, 1] of (share of pairs) * |accuracy - mean confidence|.
+    """Compute the ECE: the sum over equal bins on [`least`, 1] of (fraction of pairs) * |accuracy - mean confidence|.
 
-    NaN without values. `confidences` are the probabilities of the preferred response (see `confidence`); `correct` is 1, 0, or 0.5 for a
-    tie. A confidence on the edge of two bins belongs to the upper one. Raises ValueError for a confidence below `least` or above 1.
+    Returns NaN without values. `confidences` are the probabilities of the preferred response (see
+    `preference_confidence`); `correct` is 1, 0, or 0.5 for a tie. A confidence on the edge of two bins belongs to the
+    upper one. Raises ValueError for a confidence below `least` or above 1.
     """
     p, right = _finite(confidences, "confidences"), _finite(correct, "correct")
     if p.shape != right.shape:
@@ -224,7 +233,7 @@ def expected_calibration_error(confidences: ArrayLike, correct: ArrayLike, bins:
 
 
 def expanded_percentiles(resampled: Floats, clusters: int, level: float) -> tuple[float, float]:
-    """Hesterberg's expanded percentile interval (arXiv:1411.5279) of a statistic's resamples.
+    """Return Hesterberg's expanded percentile interval (arXiv:1411.5279) of a statistic's resamples.
 
     Plain percentiles give too narrow an interval when there are few clusters C. So the normal quantile is replaced by
     sqrt(C / (C - 1)) times that of Student's t with C - 1 degrees of freedom.
@@ -235,8 +244,9 @@ def expanded_percentiles(resampled: Floats, clusters: int, level: float) -> tupl
 
 
 def _resampled_means(sums: Floats, sizes: Floats, rounds: int, rng: np.random.Generator) -> Floats:
-    """[rounds] means of resampled clusters, from the sum and the size of each cluster."""
-    count, means = sizes.size, []
+    """Return [rounds] means of resampled clusters, given the sum and the size of each cluster."""
+    count = sizes.size
+    means = []
     block = max(1, BOOTSTRAP_CELLS // count)
     for start in range(0, rounds, block):
         taken = rng.multinomial(count, np.full(count, 1 / count), size=min(block, rounds - start))
@@ -245,7 +255,7 @@ def _resampled_means(sums: Floats, sizes: Floats, rounds: int, rng: np.random.Ge
 
 
 def _cluster_index(size: int, clusters: Clusters, level: float, rounds: int) -> tuple[NDArray[np.int64], int]:
-    """[size] the number of each value's cluster, and how many clusters there are."""
+    """Return [size] the cluster index of each value, and the number of clusters."""
     _check(level)
     if rounds < 1:
         raise ValueError(f"rounds must be at least 1: {rounds}")

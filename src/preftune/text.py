@@ -1,6 +1,6 @@
-"""Text files that people write, such as configs and guidelines; how long a text is, and which words say nothing.
+"""Text utilities: encoding detection, reading user-written files such as configs, word counts and stop words.
 
-Files are UTF-8, or what Windows makes of it.
+Such files are UTF-8, or UTF-16 as Windows writes it.
 """
 
 from __future__ import annotations
@@ -26,27 +26,28 @@ ENCODINGS = {
     "big5": "Chinese (Big5)",
     "shift_jis": "Japanese",
 }
-"""How text files may be written. Excel saves a CSV file as the computer's language needs it."""
-_LATIN, _ASIAN = ("cp1252", "cp1250"), ("gb18030", "euc_kr", "big5", "shift_jis")
+"""The supported encodings of text files. Excel saves CSV files in the encoding of the system's locale."""
+_LATIN = ("cp1252", "cp1250")
+_ASIAN = ("gb18030", "euc_kr", "big5", "shift_jis")
 _CHUNK = 1 << 16
 _LINES = 1000
-"""With other characters than ASCII; so many show how a text is written."""
-_IDEOGRAPH, _SYLLABLES = (
-    r"\u3040-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U000323af",
-    r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff",
-)
+"""Number of non-ASCII lines used to guess an encoding."""
+_IDEOGRAPH = r"\u3040-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U000323af"
+_SYLLABLES = r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"
 _WORD = re.compile(
-    rf"[{_IDEOGRAPH}]|[{_SYLLABLES}]{{1,4}}|[^\W{_IDEOGRAPH}{_SYLLABLES}](?:[^\s{_IDEOGRAPH}{_SYLLABLES}]*[^\W{_IDEOGRAPH}{_SYLLABLES}])?"
+    rf"[{_IDEOGRAPH}]|[{_SYLLABLES}]{{1,4}}|"
+    rf"[^\W{_IDEOGRAPH}{_SYLLABLES}](?:[^\s{_IDEOGRAPH}{_SYLLABLES}]*[^\W{_IDEOGRAPH}{_SYLLABLES}])?"
 )
 
 FUNCTION_WORDS = frozenset(
     re.findall(
         r"\S+",
-        """a an the this that these those there here it its is are was were be been am s re do does did has have had will would
-        can could may might must i we you he she they me my your his her their our think believe guess know say let see sure
-        so then thus therefore hence also well okay ok hmm hm yes no answer how what where when why whose who which of in on
-        at to by for from with as because since please just actually probably about around within called named hope helps
-        until till only der die das den dem des ein eine einen einem einer ist sind war waren wird wurde wurden es er sie ich
+        """a an the this that these those there here it its is are was were be been am s re do does did has have had
+        will would can could may might must i we you he she they me my your his her their our think believe guess know
+        say let see sure so then thus therefore hence also well okay ok hmm hm yes no answer how what where when why
+        whose who which of in on at to by for from with as because since please just actually probably about around
+        within called named hope helps until till only
+        der die das den dem des ein eine einen einem einer ist sind war waren wird wurde wurden es er sie ich
         du wir ihr im am bis nur an auf zu zum zur von vom für mit bei ja nein weil um innerhalb heißt wer wie wo wann
         le la les l un une des du de d ce c n est sont il elle je dans en à au par pour donc oui qui
         el los las una es son era fue del al con por para que su creo sí lo è di
@@ -54,51 +55,62 @@ FUNCTION_WORDS = frozenset(
         の は が を に で す ま し た と""",
     )
 )
-"""Words that say nothing by themselves."""
+"""Stop words, which carry no content by themselves."""
 
 
 def length(text: str) -> int:
-    """How many words a text has. Scripts without spaces: a Chinese or Japanese character is one, and so are four Thai letters.
+    """Count the words of a text. One Chinese or Japanese character counts as a word, and so do four Thai letters.
 
     >>> [length(text) for text in ("It is well-known.", "今天天气很好。", "我用 Python 3.12", "ประเทศไทย")]
     [3, 6, 4, 3]
     """
-    return len(_WORD.findall(text) if re.search(f"[{_IDEOGRAPH}{_SYLLABLES}]", text) else text.split())
+    if re.search(f"[{_IDEOGRAPH}{_SYLLABLES}]", text):
+        return len(_WORD.findall(text))
+    return len(text.split())
 
 
 def any_of(phrases: Iterable[str]) -> re.Pattern[str]:
-    """Finds these phrases as whole words, in capital letters or small ones. Chinese has no spaces between words.
+    """Compile a case-insensitive pattern for these phrases. Only ASCII phrases must match whole words (not Chinese).
 
     >>> any_of(["upon", "敬请"]).findall("Upon request, coupons. 敬请知悉")
     ['Upon', '敬请']
     """
-    whole = lambda phrase: rf"\b{re.escape(phrase)}\b" if phrase.isascii() else re.escape(phrase)
-    return re.compile(f"({'|'.join(map(whole, phrases))})", re.IGNORECASE)
+    alternatives = []
+    for phrase in phrases:
+        if phrase.isascii():
+            alternatives.append(rf"\b{re.escape(phrase)}\b")
+        else:
+            alternatives.append(re.escape(phrase))
+    return re.compile(f"({'|'.join(alternatives)})", re.IGNORECASE)
 
 
 def is_chinese(text: str) -> bool:
-    """Whether a quarter of the letters are Chinese characters; each of them says as much as several Latin letters."""
+    """Return whether over a quarter of the letters are Chinese characters, each worth several Latin letters."""
     letters = [letter for letter in text if letter.isalpha()]
     return 4 * sum("\u3400" <= letter <= "\u9fff" for letter in letters) > len(letters)
 
 
 def whole_letters(text: str) -> str:
-    """A sampled text without the half character in which it may have been cut: Chinese ones and emoji can have several tokens."""
+    """Strip a trailing incomplete character from sampled text: Chinese characters and emoji can span several tokens."""
     return text.rstrip("\N{REPLACEMENT CHARACTER}")
 
 
 def encoding_of(start: bytes) -> str:
-    """The encoding of a text that begins with these bytes: UTF-8, or UTF-16 as Windows writes it, in which every other byte is zero."""
-    if marked := next((name for mark, name in _MARKS.items() if start.startswith(mark)), None):
-        return marked
+    """Detect UTF-8 or UTF-16 from the first bytes: by a byte order mark, or by every other byte being zero."""
+    for mark, name in _MARKS.items():
+        if start.startswith(mark):
+            return name
     if start[1:4:2] == b"\0\0":
         return "utf-16-le"
-    return "utf-16-be" if start[:4:2] == b"\0\0" else "utf-8"
+    if start[:4:2] == b"\0\0":
+        return "utf-16-be"
+    return "utf-8"
 
 
 def written_in(file: IO[bytes]) -> str:
-    """The encoding of a whole text file: UTF-8 if it can be read so, UTF-16 if it begins so, else a guess, one of `ENCODINGS`."""
-    if (marked := encoding_of(file.read(4))) != "utf-8":
+    """Detect a file's encoding: UTF-16 by its first bytes, UTF-8 if it decodes, otherwise a guess from `ENCODINGS`."""
+    marked = encoding_of(file.read(4))
+    if marked != "utf-8":
         return marked
     file.seek(0)
     decoder = codecs.getincrementaldecoder("utf-8")()
@@ -113,31 +125,33 @@ def written_in(file: IO[bytes]) -> str:
 
 
 def likely_encoding(content: bytes) -> str:
-    """The encoding of a text that is not all UTF-8, as a guess: one of `ENCODINGS`. A few broken characters are those of UTF-8."""
+    """Guess which of `ENCODINGS` a text that is not valid UTF-8 uses. A few broken characters still count as UTF-8."""
     from charset_normalizer import from_bytes
 
     text = content.decode("utf-8", errors="replace")
     if 2 * text.count("\ufffd") < sum(character > "\x7f" for character in text):
         return "utf-8"
-    telling = b"\n".join([line for line in content.splitlines() if not line.isascii()][:_LINES])
-    runs = re.findall(rb"[\x80-\xff]+", telling)
-    is_latin = 2 * sum(len(run) == 1 for run in runs) > len(runs)  # of its words only single letters are beyond ASCII
-    if re.search(rb"[\0-\x08\x0e-\x1f]", telling) or (is_latin and b"\xff" in telling):  # in no text, and no letter
+    sample = b"\n".join([line for line in content.splitlines() if not line.isascii()][:_LINES])
+    runs = re.findall(rb"[\x80-\xff]+", sample)
+    is_latin = 2 * sum(len(run) == 1 for run in runs) > len(runs)  # Latin words have only isolated non-ASCII letters
+    # Control bytes occur in no text, and 0xff is not a letter.
+    if re.search(rb"[\0-\x08\x0e-\x1f]", sample) or (is_latin and b"\xff" in sample):
         return "utf-8"
-    likely: tuple[str, ...] = ("cp1251", *_ASIAN)
-    if is_latin and not any(_has_long_words(telling, name) for name in _ASIAN):
-        if re.search(
-            rb"[a-z\xc0-\xff][\xa1-\xb6\xb8-\xbf][a-z\xc0-\xff]", telling
-        ):  # Western European has no letters there
+    candidates: tuple[str, ...] = ("cp1251", *_ASIAN)
+    if is_latin and not any(_has_long_words(sample, name) for name in _ASIAN):
+        # The Western European code page has no letters in this range.
+        if re.search(rb"[a-z\xc0-\xff][\xa1-\xb6\xb8-\xbf][a-z\xc0-\xff]", sample):
             return "cp1250"
-        likely = _LATIN
-    found = from_bytes(telling, cp_isolation=[*likely])
-    equal = [match for match in found if (match.chaos, match.coherence) == (found[0].chaos, found[0].coherence)]
-    return next((name for name in ENCODINGS for match in equal if name in match.could_be_from_charset), "cp1252")
+        candidates = _LATIN
+    matches = from_bytes(sample, cp_isolation=[*candidates])
+    best_matches = [
+        match for match in matches if (match.chaos, match.coherence) == (matches[0].chaos, matches[0].coherence)
+    ]
+    return next((name for name in ENCODINGS for match in best_matches if name in match.could_be_from_charset), "cp1252")
 
 
 def _has_long_words(content: bytes, encoding: str) -> bool:
-    """Whether this is a text of an Asian language: most of its characters beyond ASCII stand together."""
+    """Return whether most non-ASCII characters form long runs in this encoding, as in East Asian text."""
     try:
         words = re.findall(r"[^\x00-\x7f]+", content.decode(encoding))
     except UnicodeDecodeError:
@@ -146,7 +160,7 @@ def _has_long_words(content: bytes, encoding: str) -> bool:
 
 
 def read_text(path: Path) -> str:
-    """The text of a file, with plain line ends. Raises UserError if it cannot be read or is no text."""
+    """Read a text file and normalize its line endings. Raises UserError if it is unreadable or not text."""
     try:
         raw = path.read_bytes()  # once: it may be a pipe
     except OSError as error:

@@ -1,6 +1,6 @@
-"""The version: the last release, with the time and the hash of the commit after it. So each commit is newer than the one before it.
+"""The package version: the last release plus the commit's time and hash, so that each commit sorts after its parent.
 
-The build of a package runs this file alone. It needs no tags, and no history but the last commit.
+The package build runs this file on its own. It needs no tags and no history beyond the last commit.
 """
 
 import hashlib
@@ -13,14 +13,14 @@ from pathlib import Path
 RELEASE = "0.1.0"
 PACKAGE = Path(__file__).parent
 SOURCE = PACKAGE.parents[1]
-"""The folder of the repository, where this is no installed copy."""
+"""The root of the repository, unless this is an installed copy."""
 ARCHIVED = "$Format:%ct %H$"
 """Time and hash of the commit, which `git archive` writes here."""
 
 
 @cache
 def version() -> str:
-    """The version of the code that runs."""
+    """Return the version of the running code."""
     try:
         return of_commit() or metadata.version("preftune")
     except metadata.PackageNotFoundError:
@@ -28,26 +28,28 @@ def version() -> str:
 
 
 def of_source() -> str:
-    """The version of a folder with the source. Without a commit, a hash of the files tells it from others."""
+    """Return the version of a source tree. Without a commit, a hash of the files identifies it."""
     return of_commit() or f"{RELEASE}+{_hash_of_files()}"
 
 
 def of_commit() -> str:
-    """The version of the commit, empty where none is known; with a hash of the files if they have changed since."""
+    """Return the version of the commit, or "" if unknown. Uncommitted changes append a hash of the files."""
     time, _, commit = (_git("log", "-1", "--format=%ct %H") or ARCHIVED).partition(" ")
     if not time.isdigit():
         return ""
-    changed = f".{_hash_of_files()}" if _git("status", "--porcelain", "--", str(PACKAGE)) else ""
+    changed = ""
+    if _git("status", "--porcelain", "--", str(PACKAGE)):
+        changed = f".{_hash_of_files()}"
     return f"{RELEASE}.post{datetime.fromtimestamp(int(time), UTC):%Y%m%d%H%M%S}+{commit[:8]}{changed}"
 
 
-def _git(*words: str) -> str:
-    """What git says of the source; nothing where this is no repository, or git is missing or refuses it."""
+def _git(*arguments: str) -> str:
+    """Return git's output for the source tree, or "" if it is not a repository, or git is missing or fails."""
     if not (SOURCE / ".git").exists():
         return ""
     try:
         return subprocess.run(
-            ["git", "--no-optional-locks", *words], cwd=SOURCE, capture_output=True, text=True, check=True
+            ["git", "--no-optional-locks", *arguments], cwd=SOURCE, capture_output=True, text=True, check=True
         ).stdout.strip()
     except (OSError, subprocess.CalledProcessError):
         return ""
