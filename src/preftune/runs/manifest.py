@@ -216,7 +216,9 @@ def is_in(key: str, names: Collection[str]) -> bool:
 
 
 def _shown(value: object) -> str:
-    return "(absent)" if value is _ABSENT else json.dumps(value, ensure_ascii=False)
+    if value is _ABSENT:
+        return "(absent)"
+    return json.dumps(value, ensure_ascii=False)
 
 
 def _short(digest: str | None) -> str:

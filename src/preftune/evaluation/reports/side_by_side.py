@@ -53,7 +53,9 @@ class Asked:
     @property
     def question(self) -> str:
         """The text of the last turn."""
-        return self.prompt if isinstance(self.prompt, str) else str(self.prompt[-1]["content"])
+        if isinstance(self.prompt, str):
+            return self.prompt
+        return str(self.prompt[-1]["content"])
 
 
 @dataclass(frozen=True)
