@@ -24,8 +24,12 @@ class UserError(Exception):
     @property
     def message(self) -> str:
         """The location, problem and fix as one translatable message."""
-        line = t("{where}: {what}", self.where, self.what) if self.where else self.what
-        return t("{line:.}. {fix}", line, self.fix) if self.fix else line
+        line = self.what
+        if self.where:
+            line = t("{where}: {what}", self.where, line)
+        if self.fix:
+            line = t("{line:.}. {fix}", line, self.fix)
+        return line
 
     def __str__(self) -> str:
         return " ".join(self.message.split())

@@ -147,7 +147,10 @@ def likely_encoding(content: bytes) -> str:
     best_matches = [
         match for match in matches if (match.chaos, match.coherence) == (matches[0].chaos, matches[0].coherence)
     ]
-    return next((name for name in ENCODINGS for match in best_matches if name in match.could_be_from_charset), "cp1252")
+    for name in ENCODINGS:
+        if any(name in match.could_be_from_charset for match in best_matches):
+            return name
+    return "cp1252"
 
 
 def _has_long_words(content: bytes, encoding: str) -> bool:

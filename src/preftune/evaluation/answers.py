@@ -100,7 +100,10 @@ def _right(examples: Sequence[Example], prompts: Sequence[str], level: float) ->
         values = np.array(
             [best_of_n_value(correct, correct, k) for correct in correctness]
         )  # the best of k is correct if any is
-        about = t("share of right answers") if k == 1 else t("at least one of {n} answers is right", k)
+        if k == 1:
+            about = t("share of right answers")
+        else:
+            about = t("at least one of {n} answers is right", k)
         metrics.append(builder.mean(f"pass@{k}", t("Right answers, pass@{k}", k), values, about, "proportion"))
     if count > 2:
         votes = [vote([examples[index]]).examples for index in with_reference]

@@ -31,7 +31,7 @@ from preftune.language import t
 from preftune.methods.process import at_steps, labelled
 from preftune.models import load
 from preftune.models.open import open_policy, open_reward_model
-from preftune.models.policy import Policy, RewardModel
+from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.scoring import Scoring
 from preftune.models.values import Values, response_values, token_values
 from preftune.runs.device import compute_dtype, find_device
@@ -203,7 +203,7 @@ def _check_options(request: EvaluationRequest, *, is_reward_model: bool, by_step
 
 
 def _run_model(
-    model: Policy | RewardModel,
+    model: LanguageModel | RewardModel,
     name: str,
     records: Sequence[TokenizedRecord],
     request: EvaluationRequest,

@@ -117,7 +117,12 @@ def question(record: Example, a: str, b: str, template: str | None = None) -> st
 
     Braces inside the inserted texts are left untouched.
     """
-    text = template or (CHINESE if is_chinese(as_text(record.prompt)) else ENGLISH)
+    if template:
+        text = template
+    elif is_chinese(as_text(record.prompt)):
+        text = CHINESE
+    else:
+        text = ENGLISH
     values = {"prompt": as_text(record.prompt, chinese=is_chinese(text)), "a": a, "b": b}
     return re.sub(r"\{(prompt|a|b)\}", lambda match: values[match[1]], text)
 

@@ -228,8 +228,7 @@ def _margins(builder: Figures, margins: Floats, unit: str = "") -> list[Figure]:
 def _calibration(
     rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
 ) -> list[Figure]:
-    """Compute the calibration of the Bradley-Terry probability sigmoid(margin), with and without temperature
-    scaling."""
+    """Measure the calibration of sigmoid(margin) (Bradley-Terry), with and without temperature scaling."""
     pairs, shares = votes_of(tokenized)
     builder = Figures(pairs.of(prompts), level)
     margins = pairs.gaps(rewards)

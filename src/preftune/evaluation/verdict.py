@@ -608,8 +608,7 @@ class RunRanking:
 
     @property
     def bounds(self) -> tuple[float, float]:
-        """The range of the metric. A loss is assumed non-negative unless a result is negative, as a custom loss may
-        be."""
+        """The range of the metric. A loss is assumed non-negative unless a result is negative (a custom loss)."""
         if self.unit == "accuracy":
             return 0.0, 1.0
         if self.metric == "loss" and all(result.value >= 0 for result in self.results):

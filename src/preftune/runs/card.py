@@ -37,8 +37,11 @@ def write_card(directory: RunDirectory, step: int | None = None) -> None:
     manifest = directory.manifest()
     if manifest is None or not directory.final.is_dir():
         return
-    rows = read_metrics(directory.metrics.path) if directory.metrics.path.exists() else []
-    evaluations = [row for row in rows if row["kind"] == "eval" and (step is None or row["step"] <= step)]
+    evaluations = []
+    if directory.metrics.path.exists():
+        evaluations = [row for row in read_metrics(directory.metrics.path) if row["kind"] == "eval"]
+    if step is not None:
+        evaluations = [row for row in evaluations if row["step"] <= step]
     kind = kind_of(directory.final)
     formula = score_formula(directory.final)
     text = card(directory.path.resolve().name, manifest, evaluations[-1:], kind, formula)
@@ -89,7 +92,10 @@ def card(
         tags=tags,
         model_name=None,
     )
-    source = f"[{base}](https://huggingface.co/{base})" if base else f"`{_public(start)}`"
+    if base:
+        source = f"[{base}](https://huggingface.co/{base})"
+    else:
+        source = f"`{_public(start)}`"
     files = "".join(f"| `{_public(file)}` | `{digest}` |\n" for file, digest in run.data.items())
     settings = json.dumps({key: _public(value) for key, value in run.config.items()}, indent=2, ensure_ascii=False)
     versions = ", ".join(f"{package} {number}" for package, number in run.sessions[-1].versions.items())
@@ -147,7 +153,9 @@ def base_model(start: str) -> str | None:
     folder = Path(start).expanduser()
     if folder.exists():
         card_file = folder / CARD
-        text = card_file.read_text(encoding="utf-8", errors="replace") if card_file.is_file() else ""
+        if not card_file.is_file():
+            return None
+        text = card_file.read_text(encoding="utf-8", errors="replace")
         match = re.match(r"---\n(?:.*\n)*?base_model: *([\w.-]+/[\w.-]+) *\n(?:.*\n)*?---\n", text)
         return match[1] if match else None
     return hub_name(start).partition("@")[0] or None

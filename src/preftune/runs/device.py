@@ -126,7 +126,9 @@ def detect_dtype(device: torch.device) -> torch.dtype:
         return torch.float32
     cpu = Path("/proc/cpuinfo")
     flags = cpu.read_text() if cpu.exists() else ""
-    return torch.bfloat16 if "amx_bf16" in flags or "avx512_bf16" in flags else torch.float32
+    if "amx_bf16" in flags or "avx512_bf16" in flags:
+        return torch.bfloat16
+    return torch.float32
 
 
 def about_products(precision: str, device: torch.device) -> list[str]:

@@ -250,7 +250,10 @@ def way_on(error: BaseException, page: str) -> str:
     def has(*kinds: type[BaseException]) -> bool:
         return any(isinstance(cause, kinds) for cause in causes)
 
-    login = t("run `hf auth login`" if get_token() is None else "use a token with the right to it (`hf auth login`)")
+    if get_token() is None:
+        login = t("run `hf auth login`")
+    else:
+        login = t("use a token with the right to it (`hf auth login`)")
     text = str(error)  # the datasets library drops the cause
     if has(GatedRepoError) or "is a gated dataset" in text:
         return t("Accept its terms on https://huggingface.co/{page}, and {login}.", page, login)

@@ -17,8 +17,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.runs.durable import explained
-from preftune.runs.redaction import redact
-from preftune.runs.redaction import without_secrets as without_secrets
+from preftune.runs.redaction import redact, without_secrets
 from preftune.version import version
 
 RUN_FILE = "run.json"
@@ -204,8 +203,10 @@ def flat(value: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]
     for key, inner in without_secrets(value).items():
         if isinstance(inner, Mapping) and inner:
             yield from flat(inner, f"{prefix}{key}.")
+        elif isinstance(inner, str) and inner == "***":
+            yield f"{prefix}{key}", None
         elif isinstance(inner, str):
-            yield f"{prefix}{key}", None if inner == "***" else re.sub(r"\*\*\*@|[?&][\w.-]+=\*\*\*", "", inner)
+            yield f"{prefix}{key}", re.sub(r"\*\*\*@|[?&][\w.-]+=\*\*\*", "", inner)
         else:
             yield f"{prefix}{key}", inner
 

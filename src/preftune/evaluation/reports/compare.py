@@ -139,7 +139,11 @@ def rank_settings(runs: Sequence[Compared]) -> tuple[RunRanking | None, dict[str
     """Rank the runs, averaging those that differ only in their seed. Also returns a run for each result's name."""
     ranked = rank(runs)
     by_name = {run.name: run for run in runs}
-    varying = {key for key in runs[0].settings if len({run.settings.get(key) for run in runs}) > 1} - {SEED}
+    varying = set()
+    for key in runs[0].settings:
+        values = {run.settings.get(key) for run in runs}
+        if key != SEED and len(values) > 1:
+            varying.add(key)
 
     def settings_label(run: Compared) -> str:
         return ", ".join(f"{key}={run.settings.get(key, words.DASH)}" for key in sorted(varying)) or t("all runs")
@@ -318,6 +322,6 @@ def _figures(runs: Sequence[Compared]) -> Iterator[CurveFigure]:
 def _line(run: Compared, metric: str, kind: str, curve: Curve) -> Series:
     """Return a run's line. An empty one is kept, so that each run has the same colour in all charts."""
     points = sorted(numeric(run.rows, metric, kind), key=lambda point: point[0])
-    return Series(
-        run.name, [step for step, _ in points], [None if value is None else value / curve.scale for _, value in points]
-    )
+    steps = [step for step, _ in points]
+    values = [None if value is None else value / curve.scale for _, value in points]
+    return Series(run.name, steps, values)

@@ -399,7 +399,11 @@ def _details(manifest: RunManifest) -> dict[str, dict[str, str]]:
             for session in manifest.sessions
         },
     }
-    return {name: {key: shown(value) for key, value in table.items()} for name, table in tables.items() if table}
+    formatted = {}
+    for name, table in tables.items():
+        if table:
+            formatted[name] = {key: shown(value) for key, value in table.items()}
+    return formatted
 
 
 def flat(value: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

@@ -125,7 +125,10 @@ def _page(
 ) -> str:
     """Render the page as HTML, with the first model next to each of the others."""
     models = list(metadata["models"])
-    title = _against(*models) if len(models) == 2 else t("{n} models compared", n=len(models))
+    if len(models) == 2:
+        title = _against(*models)
+    else:
+        title = t("{n} models compared", n=len(models))
     sides = [
         Side(models[0], models[pair[1]], list(_shown(records[:SHOWN], pair, outcome)))
         for pair, outcome in outcomes.items()

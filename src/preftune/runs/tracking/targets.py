@@ -191,7 +191,10 @@ class SwanLab:
                 self._run = init(id=run.id, resume="allow")
         except swanlab.exceptions.AuthenticationError:
             self._run = init(mode="offline")
-        self.place = self._run.url if self._run.mode == "online" else f"swanlab sync {self._run.dir}"
+        if self._run.mode == "online":
+            self.place = self._run.url
+        else:
+            self.place = f"swanlab sync {self._run.dir}"
 
     def log(self, step: int, values: Mapping[str, float]) -> None:
         self._run.log(dict(values), step=step)

@@ -216,7 +216,10 @@ def follow(
                     sent = True
             if sent:
                 save()
-        target.finish("failed" if ending is None or ending.status == "running" else ending.status)
+        if ending is None or ending.status == "running":
+            target.finish("failed")
+        else:
+            target.finish(ending.status)
     except BaseException as error:
         state.error = without_secrets(" ".join(f"{type(error).__name__}: {error}".split())[:300])
         save()
