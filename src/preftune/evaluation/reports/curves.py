@@ -1,9 +1,9 @@
-"""The charts of a run's metrics: known metrics first, with an explanation; all others after them."""
+"""Training curves: charts of a run's metrics. Known metrics come first, with an explanation, then all others."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -15,19 +15,37 @@ from preftune.language import t
 Row = Mapping[str, Any]
 
 NOT_METRICS = {
-    "step", "kind", "nonfinite", "alarm", "records", "compared", "half_accuracy", "whole_accuracy",
-    "score", "score_low", "score_high", "score_sampled", "score_selected",
-    "hint_gain", "hint_gain_low", "hint_gain_high", "hint_gain_pairs", "data_gain", "data_gain_low", "data_gain_high", "data_gain_prompts",
-}  # fmt: skip
-"""Keys that get no chart of their own."""
+    "step",
+    "kind",
+    "nonfinite",
+    "alarm",
+    "records",
+    "compared",
+    "half_accuracy",
+    "whole_accuracy",
+    "score",
+    "score_low",
+    "score_high",
+    "score_sampled",
+    "score_selected",
+    "hint_gain",
+    "hint_gain_low",
+    "hint_gain_high",
+    "hint_gain_pairs",
+    "data_gain",
+    "data_gain_low",
+    "data_gain_high",
+    "data_gain_prompts",
+}
+"""Keys that get no separate chart."""
 
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One chart of one or more metrics. A `main` chart is visible at once, the others after a click.
+    """The specification of a chart of one or more metrics. Charts that are not `main` are collapsed at first.
 
-    `scale` divides the values; `names` label several metrics; `train` labels the values of training rows. Two metrics with the endings
-    `band` are the edges of a band around the line.
+    Values are divided by `scale`. `names` labels the lines of several metrics, and `train` the values of training rows.
+    The metrics with the suffixes in `band` are the edges of a band around the line.
     """
 
     metrics: tuple[str, ...]
@@ -43,7 +61,7 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class CurveFigure:
-    """A finished chart."""
+    """A rendered chart."""
 
     title: str
     explain: str
@@ -53,8 +71,20 @@ class CurveFigure:
 
 KNOWN = (
     Curve(("loss",), "Loss", "Training lowers it. If the held-out loss rises, the model is overfitting.", main=True),
-    Curve(("perplexity",), "Perplexity", "How unlikely the model finds the responses in the data. Lower is better.", main=True),
-    Curve(("accuracy",), "Accuracy", "Share of pairs that the model orders as people did. Guessing gives 50%.", "%", 0.01, main=True),
+    Curve(
+        ("perplexity",),
+        "Perplexity",
+        "How unlikely the model finds the responses in the data. Lower is better.",
+        main=True,
+    ),
+    Curve(
+        ("accuracy",),
+        "Accuracy",
+        "Share of pairs that the model orders as people did. Guessing gives 50%.",
+        "%",
+        0.01,
+        main=True,
+    ),
     Curve(("margin",), "Margin", "Reward of the chosen response minus reward of the rejected one.", main=True),
     Curve(
         ("chosen_reward", "rejected_reward"),
@@ -72,11 +102,17 @@ KNOWN = (
 
 _sampled = partial(Curve, train="sampled")
 ONLINE = (
-    _sampled(("score",), "Score", "The judge's score of the sampled responses, and of held-out prompts with a 95% interval.", main=True),
+    _sampled(
+        ("score",),
+        "Score",
+        "The judge's score of the sampled responses, and of held-out prompts with a 95% interval.",
+        main=True,
+    ),
     _sampled(
         ("gold",),
         "Score of the second judge",
-        "The model does not learn from this judge. If this score falls while the first one rises, the model exploits the first judge.",
+        "The model does not learn from this judge. "
+        "If this score falls while the first one rises, the model exploits the first judge.",
         main=True,
     ),
     _sampled(
@@ -87,7 +123,11 @@ ONLINE = (
         main=True,
     ),
     _sampled(
-        ("kl_response",), "KL to the reference, per response", "How far the model has moved from the reference model.", "nats", main=True
+        ("kl_response",),
+        "KL to the reference, per response",
+        "How far the model has moved from the reference model.",
+        "nats",
+        main=True,
     ),
     _sampled(
         ("reference_perplexity",),
@@ -98,7 +138,8 @@ ONLINE = (
     _sampled(
         ("response_tokens",),
         "Response length",
-        "Mean; the band covers 80% of the sampled responses. If it grows with the score, the judge may just prefer long responses.",
+        "Mean; the band covers 80% of the sampled responses. "
+        "If it grows with the score, the judge may just prefer long responses.",
         "tokens",
         band=("_p10", "_p90"),
         main=True,
@@ -110,19 +151,38 @@ ONLINE = (
         "nats",
         main=True,
     ),
-    _sampled(("clip_fraction",), "Clip fraction", "Share of tokens at the clip range. Above 0.3 the learning rate is too high.", main=True),
     _sampled(
-        ("explained_variance",), "Explained variance", "How well the critic predicts the returns: 1 is perfect, 0 is useless.", main=True
+        ("clip_fraction",),
+        "Clip fraction",
+        "Share of tokens at the clip range. Above 0.3 the learning rate is too high.",
+        main=True,
     ),
-    _sampled(("finished",), "Finished responses", "Share of responses that ended by themselves. The others were cut off.", main=True),
-    _sampled(("repetition",), "Repetition", "Share of four-token phrases that occur earlier in the same response.", main=True),
+    _sampled(
+        ("explained_variance",),
+        "Explained variance",
+        "How well the critic predicts the returns: 1 is perfect, 0 is useless.",
+        main=True,
+    ),
+    _sampled(
+        ("finished",),
+        "Finished responses",
+        "Share of responses that ended by themselves. The others were cut off.",
+        main=True,
+    ),
+    _sampled(
+        ("repetition",), "Repetition", "Share of four-token phrases that occur earlier in the same response.", main=True
+    ),
     Curve(("loss",), "Loss", "In reinforcement learning its value does not show progress."),
     Curve(("kl",), "KL to the reference, per token", "", "nats"),
     _sampled(("kl_response_k3",), "KL per response, k3 estimate", "", "nats"),
     _sampled(("policy_perplexity",), "Perplexity under the policy"),
     _sampled(("response_tokens_p50",), "Median length", "", "tokens"),
     Curve(("score_min", "score_max"), "Lowest and highest score", names=("lowest", "highest")),
-    _sampled(("unscorable",), "Responses without a score", "The judge could not score them; the model does not learn from them."),
+    _sampled(
+        ("unscorable",),
+        "Responses without a score",
+        "The judge could not score them; the model does not learn from them.",
+    ),
     Curve(
         ("seconds_sampling", "seconds_judging", "seconds_looking"),
         "Time per rollout",
@@ -135,40 +195,51 @@ ONLINE = (
 
 
 def figures(rows: Sequence[Row], run: str) -> list[CurveFigure]:
-    """The charts of a run's metrics; `run` is its name in the descriptions for screen readers."""
-    first = ONLINE if is_online(rows) else ()
-    shown = {metric for curve in first for metric in curve.metrics}
-    curves = [*first, *(curve for curve in KNOWN if not shown & set(curve.metrics))]
-    known = {metric + end for curve in curves for metric in curve.metrics for end in ("", *curve.band)} | NOT_METRICS
+    """Render the charts of a run's metrics. `run` is its name, used in the descriptions for screen readers."""
+    online = ONLINE if is_online(rows) else ()
+    covered = {metric for curve in online for metric in curve.metrics}
+    curves = [*online, *(curve for curve in KNOWN if not covered & set(curve.metrics))]
+    known = set(NOT_METRICS)
+    for curve in curves:
+        known.update(metric + suffix for metric in curve.metrics for suffix in ("", *curve.band))
     others = dict.fromkeys(name for row in rows for name in row if name not in known)
-    charts = [] if first else _rounds(rows, run)
-    for curve in (*curves, *(Curve((name,), title_of(name)) for name in others)):
+    curves += [Curve((name,), title_of(name)) for name in others]
+    charts = [] if online else _rounds(rows, run)
+    for curve in curves:
         if lines := list(_series(curve, rows)):
             charts.append(CurveFigure(t(curve.title), t(curve.explain), _drawn(curve, lines, run), curve.main))
     return charts
 
 
 def smoothed(rows: Sequence[Row]) -> bool:
-    """Whether there are so many steps that curves show their moving average."""
+    """Return whether there are enough steps for the curves to show a moving average."""
     return sum(row["kind"] == "train" for row in rows) > MARKED_POINTS
 
 
 def is_online(rows: Sequence[Row]) -> bool:
-    """Whether the rows are from online reinforcement learning."""
+    """Return whether the rows are from online reinforcement learning."""
     return any("prompts_drawn" in row for row in rows)
 
 
 def numeric(rows: Sequence[Row], metric: str, kind: str = "train") -> list[tuple[int, float | None]]:
-    """(step, value) of every row of `kind` with this metric; None where it was not finite. Empty if it never was finite."""
-    points = [(row["step"], row[metric]) for row in rows if row["kind"] == kind and metric in row and _is_number(row[metric])]
-    return points if any(value is not None for _, value in points) else []
+    """Return (step, value) for each row of `kind` with this metric. Non-finite values are None; empty if all are."""
+    points = [
+        (row["step"], row[metric]) for row in rows if row["kind"] == kind and metric in row and _is_number(row[metric])
+    ]
+    if all(value is None for _, value in points):
+        return []
+    return points
 
 
 def _rounds(rows: Sequence[Row], run: str) -> list[CurveFigure]:
-    """The scores of a run in rounds."""
+    """Render the score charts of a run that trains in rounds."""
     evaluated = [row for row in rows if row["kind"] == "eval" and "score_low" in row]
     trained = [row for row in rows if row["kind"] == "train" and "score_selected" in row]
-    line = lambda name, rows, *keys: Series(name, *([row[key] for row in rows] for key in ("step", *keys)))
+
+    def line(name: str, selected: Sequence[Row], *keys: str) -> Series:
+        columns = [[row[key] for row in selected] for key in ("step", *keys)]
+        return Series(name, *columns)
+
     charts = []
     if evaluated:
         explain = "The judge's score on held-out prompts, with a 95% interval. Round 0 is the starting model."
@@ -177,29 +248,42 @@ def _rounds(rows: Sequence[Row], run: str) -> list[CurveFigure]:
         explain = "The judge's mean score of all sampled responses, and of those selected for training."
         lines = [line(t("sampled"), trained, "score_sampled"), line(t("selected"), trained, "score_selected")]
         charts.append(("Score per round", explain, lines))
-    draw = lambda title, lines: line_chart(lines, title=_title(title, run), x_label=t("round"), y_label=t("score"))
-    return [CurveFigure(t(title), t(explain), draw(title, lines), True) for title, explain, lines in charts]
+    rendered = []
+    for title, explain, lines in charts:
+        svg = line_chart(lines, title=_title(title, run), x_label=t("round"), y_label=t("score"))
+        rendered.append(CurveFigure(t(title), t(explain), svg, True))
+    return rendered
 
 
 def _series(curve: Curve, rows: Sequence[Row]) -> Iterator[Series]:
-    for at, metric in enumerate(curve.metrics):
-        for kind, words in (("train", curve.train), ("eval", "held out")):
+    """Yield a training line and a held-out line for each of the curve's metrics, where there are values."""
+
+    def scaled(values: Iterable[float | None]) -> list[float | None]:
+        return [None if value is None else value / curve.scale for value in values]
+
+    for index, metric in enumerate(curve.metrics):
+        for kind, split_name in (("train", curve.train), ("eval", "held out")):
             points = sorted(numeric(rows, metric, kind), key=lambda point: point[0])
-            if points:
-                own = t(curve.names[at] if curve.names else metric.partition("_")[0])
-                steps, values = zip(*points)
-                scaled = lambda values: [None if value is None else value / curve.scale for value in values]
-                own_rows = [row for row in rows if row["kind"] == kind and metric + curve.band[0] in row]
-                edges = [dict(numeric(own_rows, metric + end, kind)) for end in curve.band]
-                low, high = ([edge.get(step) for step in steps] if all(edges) else None for edge in edges)
-                name = t(words) if len(curve.metrics) == 1 else t("{what}, {when}", what=own, when=t(words))
-                yield Series(name, steps, scaled(values), low and scaled(low), high and scaled(high))
+            if not points:
+                continue
+            steps, values = zip(*points)
+            name = t(split_name)
+            if len(curve.metrics) > 1:
+                metric_name = t(curve.names[index] if curve.names else metric.partition("_")[0])
+                name = t("{what}, {when}", what=metric_name, when=name)
+            band_rows = [row for row in rows if row["kind"] == kind and metric + curve.band[0] in row]
+            low, high = (dict(numeric(band_rows, metric + suffix, kind)) for suffix in curve.band)
+            if low and high:
+                yield Series(name, steps, scaled(values), scaled(map(low.get, steps)), scaled(map(high.get, steps)))
+            else:
+                yield Series(name, steps, scaled(values))
 
 
 def _drawn(curve: Curve, lines: Sequence[Series], run: str) -> str:
-    positive = [y for line in lines for y in line.y if y is not None]
-    wide = min(positive) > 0 and max(positive) > 100 * sorted(positive)[len(positive) // 2]
-    return line_chart(lines, title=_title(curve.title, run), y_label=t(curve.unit), log_y=wide)
+    """Render a curve, on a log scale if all values are positive and the largest exceeds 100 times the median."""
+    values = [y for line in lines for y in line.y if y is not None]
+    log_y = min(values) > 0 and max(values) > 100 * sorted(values)[len(values) // 2]
+    return line_chart(lines, title=_title(curve.title, run), y_label=t(curve.unit), log_y=log_y)
 
 
 def _title(title: str, run: str) -> str:
