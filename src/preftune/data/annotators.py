@@ -198,7 +198,9 @@ def leniency(ratings: Sequence[AnnotatorRating], ridge: float = 0.0) -> dict[str
     no_leniency = diags_array(np.full(len(annotators), ridge**0.5)).tocsr()
     no_leniency.resize(len(annotators), size)
     wanted = np.concatenate([values - values.mean(), np.zeros(len(annotators))])
-    fitted = lsmr(vstack([design, no_leniency]), wanted, atol=1e-13, btol=1e-13, conlim=0, maxiter=10 * size)[0][: len(annotators)]
+    fitted = lsmr(vstack([design, no_leniency]), wanted, atol=1e-13, btol=1e-13, conlim=0, maxiter=10 * size)[0][
+        : len(annotators)
+    ]
     _, group = connected_components(design.T @ design)
     group = group[: len(annotators)]
     middle = np.bincount(group, fitted) / np.maximum(np.bincount(group), 1)
@@ -224,21 +226,29 @@ def ratings_of(examples: Iterable[Example]) -> dict[str | None, list[AnnotatorRa
     return dict(found)
 
 
-def calibrator(examples: Iterable[Example], fit: Callable[[Sequence[AnnotatorRating]], Calibration]) -> Callable[[Example], Example]:
+def calibrator(
+    examples: Iterable[Example], fit: Callable[[Sequence[AnnotatorRating]], Calibration]
+) -> Callable[[Example], Example]:
     """A function that puts a record's scores on the common scale, fitted on these records for each attribute."""
     calibrations = {attribute: fit(ratings) for attribute, ratings in ratings_of(examples).items()}
 
     def calibrated(example: Example) -> Example:
-        return replace(example, responses=tuple(_calibrated(r, example.annotator, calibrations) for r in example.responses))
+        return replace(
+            example, responses=tuple(_calibrated(r, example.annotator, calibrations) for r in example.responses)
+        )
 
     return calibrated
 
 
 def _calibrated(response: Response, annotator: str | None, calibrations: Mapping[str | None, Calibration]) -> Response:
-    known = {name: calibrations[name](v, annotator) if name in calibrations else v for name, v in _scores(response).items()}
+    known = {
+        name: calibrations[name](v, annotator) if name in calibrations else v for name, v in _scores(response).items()
+    }
     if not known:
         return response
-    return replace(response, score={str(n): v for n, v in known.items()} if isinstance(response.score, Mapping) else known[None])
+    return replace(
+        response, score={str(n): v for n, v in known.items()} if isinstance(response.score, Mapping) else known[None]
+    )
 
 
 def _scores(response: Response) -> dict[str | None, float]:

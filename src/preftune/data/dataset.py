@@ -43,7 +43,9 @@ class Account:
 
     def __str__(self) -> str:
         renamed = [column if column == name else f"{name} <- {column}" for column, name in self.used.items()]
-        return t("Columns: {names}", _some(renamed)) + (t("; not used: {names}", _some(self.unused)) if self.unused else "")
+        return t("Columns: {names}", _some(renamed)) + (
+            t("; not used: {names}", _some(self.unused)) if self.unused else ""
+        )
 
     def lines(self) -> list[str]:
         """One line about the columns if there are any, and one for each question."""
@@ -53,7 +55,11 @@ class Account:
         """The account of a run that reads these columns as they are."""
         more = {name: name for name in self.unused if reads(name)}
         unused = tuple(name for name in self.unused if name not in more)
-        return Account({**self.used, **more}, unused, tuple(one for one in self.questions if getattr(one, "column", None) not in more))
+        return Account(
+            {**self.used, **more},
+            unused,
+            tuple(one for one in self.questions if getattr(one, "column", None) not in more),
+        )
 
     def __add__(self, other: Account) -> Account:
         """The account of several files."""
@@ -105,7 +111,11 @@ class Dataset:
     def without(self, reasons: Sequence[str | None]) -> Dataset:
         """The data without the records that have a reason: `reasons` has one for each, or None. Each record has its tokens in one part."""
         kept = [reason is None for reason in reasons]
-        dropped = [Dropped(example.where, reason) for example, reason in zip(self.examples, reasons, strict=True) if reason is not None]
+        dropped = [
+            Dropped(example.where, reason)
+            for example, reason in zip(self.examples, reasons, strict=True)
+            if reason is not None
+        ]
         examples, tokenized = compress(self.examples, kept), compress(self.tokenized, kept)
         return replace(self, examples=tuple(examples), tokenized=list(tokenized), dropped=(*self.dropped, *dropped))
 
@@ -120,7 +130,12 @@ class Dataset:
     def losses(self) -> list[str]:
         """For each reason how many rows were dropped, what it means, how to fix it, and where the first ones are."""
         return [
-            t("{n:,} dropped, {reason} ({places})", count, in_words(reason), ", ".join(self.places(reason)[:_PLACES_NAMED]))
+            t(
+                "{n:,} dropped, {reason} ({places})",
+                count,
+                in_words(reason),
+                ", ".join(self.places(reason)[:_PLACES_NAMED]),
+            )
             for reason, count in self.dropped_by_reason().items()
         ]
 

@@ -51,7 +51,11 @@ def open_image(source: str) -> Any:
 def read_image(source: str) -> bytes:
     """The bytes of an image: those of the file, or in a `data:` address. Raises BrokenImage."""
     try:
-        return Path(source).expanduser().read_bytes() if not source.startswith("data:") else base64.b64decode(source.partition(",")[2])
+        return (
+            Path(source).expanduser().read_bytes()
+            if not source.startswith("data:")
+            else base64.b64decode(source.partition(",")[2])
+        )
     except OSError as error:
         raise _broken(source, error.strerror or error) from None
     except binascii.Error:
@@ -149,7 +153,9 @@ def image_of(value: Any) -> str:
         value = next((value[name] for name in ("url", "path", "image", "file") if value.get(name)), None)
         return image_of(value)
     if not isinstance(value, str) or not value.strip():
-        raise RowError("bad_image", f"it is a {type(value).__name__}, not the name of a file" if value else "its file is not named")
+        raise RowError(
+            "bad_image", f"it is a {type(value).__name__}, not the name of a file" if value else "its file is not named"
+        )
     if "://" in value and not value.startswith("file://"):
         raise RowError("bad_image", f"{value[:100]} is on the network, and nothing is fetched")
     return value.removeprefix("file://")
@@ -167,5 +173,7 @@ def image_in(part: Mapping[str, Any]) -> str | None:
 def is_image(part: Mapping[str, Any]) -> bool:
     """Whether a part of a turn is an image."""
     inline = part.get("inlineData") or part.get("inline_data")
-    of_gemini = isinstance(inline, Mapping) and str(inline.get("mimeType", inline.get("mime_type"))).startswith("image/")
+    of_gemini = isinstance(inline, Mapping) and str(inline.get("mimeType", inline.get("mime_type"))).startswith(
+        "image/"
+    )
     return part.get("type") in ("image", "image_url", "input_image") or of_gemini

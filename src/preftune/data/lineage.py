@@ -56,7 +56,8 @@ def affected_runs(folder: Path, project: str, judgements: Set[int]) -> list[Affe
     while more := {
         path: Affected(str(path), 0, str(source))
         for path, manifest in runs.items()
-        if path not in found and (source := next((s for s in sources(manifest.config, _begun_in(path, manifest)) if s in found), None))
+        if path not in found
+        and (source := next((s for s in sources(manifest.config, _begun_in(path, manifest)) if s in found), None))
     }:
         found |= more
     return sorted(found.values(), key=lambda one: (not one.judgements, one.run))

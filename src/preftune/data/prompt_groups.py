@@ -83,7 +83,9 @@ def find_questions(examples: Sequence[Example]) -> list[Question]:
     return questions
 
 
-def _skip_common_openings(examples: Sequence[Example], questions: dict[int, Question], depth: int) -> dict[int, Question]:
+def _skip_common_openings(
+    examples: Sequence[Example], questions: dict[int, Question], depth: int
+) -> dict[int, Question]:
     """Return later questions, by record index, for those `questions` that are common openings."""
     groups = defaultdict[str, list[int]](list)
     for index, question in questions.items():

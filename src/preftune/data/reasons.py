@@ -19,32 +19,54 @@ REFUSED = "template_refused"
 
 REASONS: dict[str, Reason] = {
     "bad_utf8": Reason("the line is not UTF-8 text", "save the file as UTF-8"),
-    "bad_unicode": Reason("a string has half of a surrogate pair, which is not valid Unicode", "remove the broken \\ud8xx escape"),
+    "bad_unicode": Reason(
+        "a string has half of a surrogate pair, which is not valid Unicode", "remove the broken \\ud8xx escape"
+    ),
     "broken_json": Reason("the line is not valid JSON, or it was cut off", "write one complete JSON object per line"),
-    "broken_csv": Reason("the line has more or fewer cells than the header", "quote cells that hold the separator or a line break"),
-    "not_an_object": Reason("the row is not a JSON object with named fields", 'write each row as {"field": value, ...}'),
-    "too_large": Reason("the row is too large: 64 MB, 2,000 columns and 100 levels are allowed", "remove what is no text for training"),
-    "missing_field": Reason("a field that the format needs is missing", "add the field, or name the right format with data.format"),
-    "unknown_field": Reason("a Preftune record has a field that does not exist", "correct the name, or move the field into meta"),
+    "broken_csv": Reason(
+        "the line has more or fewer cells than the header", "quote cells that hold the separator or a line break"
+    ),
+    "not_an_object": Reason(
+        "the row is not a JSON object with named fields", 'write each row as {"field": value, ...}'
+    ),
+    "too_large": Reason(
+        "the row is too large: 64 MB, 2,000 columns and 100 levels are allowed", "remove what is no text for training"
+    ),
+    "missing_field": Reason(
+        "a field that the format needs is missing", "add the field, or name the right format with data.format"
+    ),
+    "unknown_field": Reason(
+        "a Preftune record has a field that does not exist", "correct the name, or move the field into meta"
+    ),
     "wrong_type": Reason("a field has the wrong type", "write it as in docs/reference/formats.md"),
     "not_text": Reason("a turn has content other than text and images", "keep only text and images"),
     "empty_prompt": Reason("the prompt is empty", "add a prompt"),
     "empty_response": Reason("a response is empty", "add the response, or remove the row"),
     "identical_responses": Reason("chosen and rejected are the same text", "remove the row"),
-    "no_response": Reason("the row has no response, or its conversation does not end with an assistant turn", "add the response"),
-    "wrong_response_count": Reason("a pair must have exactly two responses", "split rankings into pairs, or use a K-wise format"),
+    "no_response": Reason(
+        "the row has no response, or its conversation does not end with an assistant turn", "add the response"
+    ),
+    "wrong_response_count": Reason(
+        "a pair must have exactly two responses", "split rankings into pairs, or use a K-wise format"
+    ),
     "no_winner": Reason("the two responses of a pair are tied", "remove the row, or use a K-wise format"),
     "not_a_transcript": Reason(
         "chosen and rejected have neither a prompt field nor role markers",
         "add a prompt field, or write turns as \\n\\nHuman: and \\n\\nAssistant:",
     ),
-    "prompts_differ": Reason("the conversations of the row begin differently", "give all responses of a row the same prompt"),
+    "prompts_differ": Reason(
+        "the conversations of the row begin differently", "give all responses of a row the same prompt"
+    ),
     "diverges_before_response": Reason(
         "the conversations differ before the last response, so their last responses have different prompts",
         "end each conversation with its first different turn",
     ),
-    "turns_mismatch": Reason("user and assistant turns do not alternate", "give src exactly one turn more than tgt (SFT: as many)"),
-    "unknown_role": Reason("a turn has an unknown role", "use system, user, assistant or tool, also instead of people's names"),
+    "turns_mismatch": Reason(
+        "user and assistant turns do not alternate", "give src exactly one turn more than tgt (SFT: as many)"
+    ),
+    "unknown_role": Reason(
+        "a turn has an unknown role", "use system, user, assistant or tool, also instead of people's names"
+    ),
     "loss_mark": Reason(
         "a mark of what to learn cannot be followed: only whole assistant turns can be learned",
         "mark whole assistant turns with true or false, and no other turns",
@@ -57,7 +79,9 @@ REASONS: dict[str, Reason] = {
         "write a, b or tie, or say which end of a scale is whose: --columns '{winner: \"COLUMN (1 = a, 5 = b)\"}'",
         stops=True,
     ),
-    "bad_verdict": Reason("the verdict names none of the responses", "write a, b or tie, or the name of the response's column"),
+    "bad_verdict": Reason(
+        "the verdict names none of the responses", "write a, b or tie, or the name of the response's column"
+    ),
     "not_judged": Reason("the row has no verdict", "add the verdict, or remove the row"),
     "has_images": Reason(
         "the row has images, and they are not seen here",
@@ -65,32 +89,54 @@ REASONS: dict[str, Reason] = {
     ),
     "bad_image": Reason("an image cannot be used", "name a file or give a data: address for each place of an image"),
     "has_video": Reason("the row has video or sound, and no model here takes them", "remove these rows"),
-    "no_picture": Reason("its picture is not among the files", "give the files of the pictures too, or a zip with them and the table"),
-    "foreign_picture": Reason("its picture is at another address, and nothing is fetched", "download the pictures and give their files"),
+    "no_picture": Reason(
+        "its picture is not among the files", "give the files of the pictures too, or a zip with them and the table"
+    ),
+    "foreign_picture": Reason(
+        "its picture is at another address, and nothing is fetched", "download the pictures and give their files"
+    ),
     "bad_picture": Reason("its picture is damaged, or of an unknown kind", "save it as PNG or JPEG"),
     "large_picture": Reason("its picture has more than 100 million pixels", "make it smaller"),
     "bad_comparison": Reason("a comparison has a wrong response index, or an outcome outside of 0 to 1", "correct it"),
     "bad_span": Reason("a span is outside of its response", "count characters from 0; the end is exclusive"),
     "bad_rank": Reason("a rank is below 1", "write ranks from 1, the best"),
     # of records that are read, for a model
-    REFUSED: Reason("the model's chat template refuses the conversation", "change the turns that it refuses, or choose another model"),
-    "prompt_too_long": Reason("the prompt alone fills max_length, so no response token would be left", "raise max_length"),
+    REFUSED: Reason(
+        "the model's chat template refuses the conversation",
+        "change the turns that it refuses, or choose another model",
+    ),
+    "prompt_too_long": Reason(
+        "the prompt alone fills max_length, so no response token would be left", "raise max_length"
+    ),
     "no_response_tokens": Reason("a response has no token at all", "add text to the response"),
-    "text_after_turn_end": Reason("a response contains an end-of-turn token and another turn after it", "end the response there"),
-    "equal_responses": Reason("its responses are the same up to max_length, so nothing tells them apart", "raise max_length"),
+    "text_after_turn_end": Reason(
+        "a response contains an end-of-turn token and another turn after it", "end the response there"
+    ),
+    "equal_responses": Reason(
+        "its responses are the same up to max_length, so nothing tells them apart", "raise max_length"
+    ),
     # of records that a method cannot use
     "undesirable": Reason(
         "all its responses are labelled undesirable (`label: false`), and this method would teach them",
         "choose one that learns labels",
     ),
-    "no_preference": Reason("no response is preferred over another", "give two or more ranks, scores or comparisons, not all tied"),
+    "no_preference": Reason(
+        "no response is preferred over another", "give two or more ranks, scores or comparisons, not all tied"
+    ),
     "no_ranking": Reason("its responses are not ranked", "give two or more ranks, scores or comparisons, not all tied"),
     "no_score_gaps": Reason(
-        "its responses have no numeric scores that differ", "give two or more a `score`, or set `method.temperatures` to none"
+        "its responses have no numeric scores that differ",
+        "give two or more a `score`, or set `method.temperatures` to none",
     ),
-    "no_score": Reason("no response has a score to learn", "give at least one a `score`, a number or numbers by attribute"),
-    "no_weight": Reason("the scores of all its responses are 0, so none would have any weight", "give at least one a higher `score`"),
-    "no_steps": Reason("no response has labelled steps", "give `steps` with a `label`, or marked errors (`spans`) and `method.spans`"),
+    "no_score": Reason(
+        "no response has a score to learn", "give at least one a `score`, a number or numbers by attribute"
+    ),
+    "no_weight": Reason(
+        "the scores of all its responses are 0, so none would have any weight", "give at least one a higher `score`"
+    ),
+    "no_steps": Reason(
+        "no response has labelled steps", "give `steps` with a `label`, or marked errors (`spans`) and `method.spans`"
+    ),
     "no_outcome": Reason("it is not known whether a response is right", "give a `label`, or a `score` from 0 to 1"),
     "no_label": Reason(
         "it has no label, and none can be derived",
@@ -112,7 +158,11 @@ def advice(reason: str) -> str:
 
 def in_words(reason: str) -> str:
     """The reason with what it means and how to fix it."""
-    return t("{reason}: {meaning}; {fix}", reason, meaning(reason), t(REASONS[reason].fix)) if reason in REASONS else reason
+    return (
+        t("{reason}: {meaning}; {fix}", reason, meaning(reason), t(REASONS[reason].fix))
+        if reason in REASONS
+        else reason
+    )
 
 
 class RowError(Exception):

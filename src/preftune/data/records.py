@@ -102,4 +102,8 @@ class Example:
     @property
     def plain_prompt(self) -> str | list[dict[str, str]]:
         """The prompt as JSON: a text, or a list of turns with `role` and `content`."""
-        return self.prompt if isinstance(self.prompt, str) else [{"role": turn.role, "content": turn.content} for turn in self.prompt]
+        return (
+            self.prompt
+            if isinstance(self.prompt, str)
+            else [{"role": turn.role, "content": turn.content} for turn in self.prompt]
+        )

@@ -108,6 +108,12 @@ def _lines(told: str) -> list[tuple[str, str]]:
 def _cells_about(question: str, line: str) -> str:
     """Of a row of a table the cells that the question names, by their column or by what they say. The whole row if they add nothing."""
     asked, cells = {*added(question)}, [cell.partition(": ") for cell in line.split("; ")]
-    named = [len(asked & words) / len(words) if value and (words := {*added(name)}) else 0.0 for name, _, value in cells]
-    chosen = ["".join(cell) for cell, share in zip(cells, named, strict=True) if share == max(named) >= AGREES or asked & {*added(cell[2])}]
+    named = [
+        len(asked & words) / len(words) if value and (words := {*added(name)}) else 0.0 for name, _, value in cells
+    ]
+    chosen = [
+        "".join(cell)
+        for cell, share in zip(cells, named, strict=True)
+        if share == max(named) >= AGREES or asked & {*added(cell[2])}
+    ]
     return "; ".join(chosen) if len(cells) > 1 and max(named) >= AGREES and {*added(" ".join(chosen))} - asked else line

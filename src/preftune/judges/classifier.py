@@ -61,7 +61,9 @@ class Classifier:
             if readable := self._readable(record):
                 places.append((i, readable))
                 tokenized.append(record.keep(readable))
-        for (i, readable), values in zip(places, response_values(self.model, tokenized, self.tokens_per_microbatch), strict=True):
+        for (i, readable), values in zip(
+            places, response_values(self.model, tokenized, self.tokens_per_microbatch), strict=True
+        ):
             if len(readable) == len(scores[i]):
                 scores[i] = values
             else:
@@ -76,14 +78,18 @@ class Classifier:
     def of_texts(self, texts: Sequence[str]) -> list[np.ndarray]:
         """The scores of whole conversations that a chat template has written."""
         end = np.array([self.tokenizer.turn_end])
-        ids = [np.asarray(self.tokenizer.encode_text(self.tokenizer.without_end(text)), dtype=np.int64) for text in texts]
+        ids = [
+            np.asarray(self.tokenizer.encode_text(self.tokenizer.without_end(text)), dtype=np.int64) for text in texts
+        ]
         records = [TokenizedRecord("", "", one, (end,), (True,), np.zeros(1), np.zeros((1, 1))) for one in ids]
         return [*response_values(self.model, records, self.tokens_per_microbatch)]
 
     def _readable(self, record: TokenizedRecord) -> list[int]:
         """The responses that are scored; where `max_length` holds, all."""
         longest = self.model.backbone.max_positions if self.max_length is None else None
-        return [n for n, ids in enumerate(record.responses) if longest is None or len(record.prompt) + len(ids) <= longest]
+        return [
+            n for n, ids in enumerate(record.responses) if longest is None or len(record.prompt) + len(ids) <= longest
+        ]
 
     @property
     def per(self) -> str | None:
@@ -99,7 +105,9 @@ class Classifier:
 
     def of_solutions(self, steps: Sequence[Sequence[np.ndarray]]) -> list[np.ndarray]:
         """The scores of whole solutions, from what `steps` returned."""
-        whole = lambda one: over_steps(torch.from_numpy(one), torch.zeros(len(one), dtype=torch.long), 1, self.model.scoring.steps).item()
+        whole = lambda one: over_steps(
+            torch.from_numpy(one), torch.zeros(len(one), dtype=torch.long), 1, self.model.scoring.steps
+        ).item()
         return [np.array([whole(one) for one in each]) for each in steps]
 
     def _encode(self, examples: Sequence[Example]) -> list[TokenizedRecord]:
@@ -109,7 +117,11 @@ class Classifier:
             record = self.tokenizer.encode(example, self.max_length, counts)
             if isinstance(record, str) or counts.truncated:
                 why = meaning(record) if isinstance(record, str) else t("a response is longer than max_length")
-                raise UserError(t("this record cannot be scored: {why}", why), where=example.where, fix="Raise the judge's max_length.")
+                raise UserError(
+                    t("this record cannot be scored: {why}", why),
+                    where=example.where,
+                    fix="Raise the judge's max_length.",
+                )
             tokenized.append(record if self.per is None else at_ends(record, example, self.tokenizer.decode, self.per))
         return tokenized
 
@@ -118,7 +130,9 @@ def _with_ends(example: Example) -> Example:
     """The record where an empty response counts as finished: else there is no token of it to score."""
     if all(response.text for response in example.responses):
         return example
-    return replace(example, responses=tuple(replace(one, finished=one.finished or not one.text) for one in example.responses))
+    return replace(
+        example, responses=tuple(replace(one, finished=one.finished or not one.text) for one in example.responses)
+    )
 
 
 class Encoder:
@@ -167,9 +181,13 @@ class Encoder:
                     texts.append((size, i, n, ids))
                 elif not self.any_length:
                     fix = (
-                        "Raise the judge's max_length." if size <= self.positions else t("The model reads {n:.0f} tokens.", self.positions)
+                        "Raise the judge's max_length."
+                        if size <= self.positions
+                        else t("The model reads {n:.0f} tokens.", self.positions)
                     )
-                    raise UserError(t("this record cannot be scored: it has {size} tokens", size), where=example.where, fix=fix)
+                    raise UserError(
+                        t("this record cannot be scored: it has {size} tokens", size), where=example.where, fix=fix
+                    )
         texts.sort(key=lambda text: text[:3])
         while texts:  # the longest first, with others of nearly its length
             part = texts[-max(1, self.budget // texts[-1][0]) :]
@@ -188,7 +206,9 @@ class Encoder:
             return dict(self.tokenizer(prompt + response.text if isinstance(prompt, str) else response.text))
         if self.tokenizer.chat_template:
             turns = [Message("user", prompt)] if isinstance(prompt, str) else prompt
-            spoken = [{"role": turn.role, "content": turn.content} for turn in (*turns, Message("assistant", response.text))]
+            spoken = [
+                {"role": turn.role, "content": turn.content} for turn in (*turns, Message("assistant", response.text))
+            ]
             text = self.tokenizer.apply_chat_template(spoken, tokenize=False)
             first = self.tokenizer.cls_token or self.tokenizer.bos_token
             return dict(self.tokenizer(text, add_special_tokens=not (first and text.startswith(first))))
@@ -222,5 +242,9 @@ def _call_in_fp32(forward: Callable[..., Any], states: torch.Tensor, *args: Any,
 
 def _positions(model: nn.Module) -> float:
     """How many tokens the model has positions for; infinite for relative ones. RoBERTa leaves out the rows up to that of padding."""
-    tables = [m for name, m in model.named_modules() if name.endswith("position_embeddings") and isinstance(m, nn.Embedding)]
-    return min((m.num_embeddings - (0 if m.padding_idx is None else m.padding_idx + 1) for m in tables), default=math.inf)
+    tables = [
+        m for name, m in model.named_modules() if name.endswith("position_embeddings") and isinstance(m, nn.Embedding)
+    ]
+    return min(
+        (m.num_embeddings - (0 if m.padding_idx is None else m.padding_idx + 1) for m in tables), default=math.inf
+    )

@@ -19,7 +19,15 @@ from pydantic import ValidationError
 
 from preftune.config.judge import EndpointConfig
 from preftune.errors import UserError
-from preftune.judges.completion import FAILED, Next, Reply, accepted_settings, error_inside, judge_error, read_completion
+from preftune.judges.completion import (
+    FAILED,
+    Next,
+    Reply,
+    accepted_settings,
+    error_inside,
+    judge_error,
+    read_completion,
+)
 from preftune.language import t
 from preftune.runs.console import progress_console
 from preftune.runs.http import LONGEST_PAUSE, Away, Caller, Slow, TooLong, Unreached, message, parsed, pause
@@ -51,7 +59,9 @@ def address(word: str, where: str, **settings: Any) -> EndpointConfig:
     model, _, variable = rest.partition(",")
     fix = "Write https://HOST/v1#MODEL, and put the key into the environment variable OPENAI_API_KEY."
     if not model or "@" in url:
-        raise UserError("the address holds a password" if model else "the address does not say which model", where=where, fix=fix)
+        raise UserError(
+            "the address holds a password" if model else "the address does not say which model", where=where, fix=fix
+        )
     try:
         return EndpointConfig(url=url, model=model, key_from=variable or "OPENAI_API_KEY", **settings)
     except ValidationError:
@@ -105,7 +115,9 @@ class ChatClient:
         ((_, reply),) = self.replies([turns])
         return reply
 
-    def replies(self, conversations: Sequence[Turns], should_stop: Callable[[], bool] = lambda: False) -> Results[Reply]:
+    def replies(
+        self, conversations: Sequence[Turns], should_stop: Callable[[], bool] = lambda: False
+    ) -> Results[Reply]:
         """The index of each conversation with its next turn, as they come.
 
         After `should_stop` no new question is asked; those under way are still answered, since they are paid for. Raises UserError where no
@@ -124,7 +136,11 @@ class ChatClient:
                 while True:
                     if error or should_stop():
                         leaving.set()
-                    while not leaving.is_set() and len(pending) < self.config.parallel and (question := next(questions, None)):
+                    while (
+                        not leaving.is_set()
+                        and len(pending) < self.config.parallel
+                        and (question := next(questions, None))
+                    ):
                         pending[pool.submit(self._answer, self._caller, question[1], leaving, cancelled)] = question[0]
                     if not pending or (error and not self._answered):
                         break
@@ -147,7 +163,9 @@ class ChatClient:
             raise error or self._error(self._failure)
         yield from () if was_left else failed
 
-    def _answer(self, caller: Caller, turns: Turns, leaving: threading.Event, cancelled: threading.Event) -> Reply | None:
+    def _answer(
+        self, caller: Caller, turns: Turns, leaving: threading.Event, cancelled: threading.Event
+    ) -> Reply | None:
         """The reply to one question; None where the work was left before."""
         start, failures, pauses, resume = time.monotonic(), 0, 0, 0.0
         while self._rest(resume, leaving):
@@ -155,7 +173,9 @@ class ChatClient:
             headers: Mapping[str, str] = {}
             question = {"model": self.config.model, "messages": list(turns), **settings}
             try:
-                status, data, headers = caller.send(self._url, question, timeout=seconds, leaving=cancelled, headers=self._login())
+                status, data, headers = caller.send(
+                    self._url, question, timeout=seconds, leaving=cancelled, headers=self._login()
+                )
             except Unreached as error:
                 if isinstance(error, Slow):  # a reasoning model may need more
                     self._timeout = min(max(self._timeout, 2 * seconds), LONGEST_REQUEST * self.config.timeout)
@@ -173,13 +193,19 @@ class ChatClient:
                     return reply
                 status = _status_inside(answer) if status == 200 else status
                 if status == 200 and not self._answered:
-                    what = t("the {name}'s answer is not a chat completion: {data}", self.name, self._clean(repr(data[:120])))
+                    what = t(
+                        "the {name}'s answer is not a chat completion: {data}", self.name, self._clean(repr(data[:120]))
+                    )
                     raise self._error(what, "Check the address.")
                 if new_settings := accepted_settings(settings, answer):
-                    self._settings = new_settings if self._settings is settings else self._settings  # another question was first
+                    self._settings = (
+                        new_settings if self._settings is settings else self._settings
+                    )  # another question was first
                     continue
                 step, why = judge_error(status, answer, self.config.key_from) if status != 200 else (Next.again, FAILED)
-                what = t("the {name} answers with status {status}: {answer}", self.name, status, self._clean(message(answer)))
+                what = t(
+                    "the {name} answers with status {status}: {answer}", self.name, status, self._clean(message(answer))
+                )
             if step is Next.stop:
                 raise self._error(what, why)
             if step is Next.skip:
@@ -192,7 +218,9 @@ class ChatClient:
             if step is Next.wait:
                 pauses += 1
                 if resume > max(start, self._answered) + self.config.patience:
-                    raise self._error(t("{what}; it would take {time} or more until it answers again", what, clock(seconds)))
+                    raise self._error(
+                        t("{what}; it would take {time} or more until it answers again", what, clock(seconds))
+                    )
                 self._pause(resume, why)
             else:
                 failures += 1
@@ -214,7 +242,14 @@ class ChatClient:
         self._resume, now = max(self._resume, resume), time.monotonic()
         if now - self._said > SAY_EVERY:
             self._said = now
-            self._say(t("the {name} is busy ({why}): waiting {time}, then going on", self.name, t(why), clock(max(1.0, resume - now))))
+            self._say(
+                t(
+                    "the {name} is busy ({why}): waiting {time}, then going on",
+                    self.name,
+                    t(why),
+                    clock(max(1.0, resume - now)),
+                )
+            )
 
     def _login(self) -> dict[str, str]:
         """The header with the API key. A user and password in the address go before it."""
@@ -222,7 +257,11 @@ class ChatClient:
         if not key or self._address.username:
             return {}
         if not (key.isascii() and key.isprintable()):
-            raise UserError("this is no API key: it has characters that keys never have", where=self.config.key_from, fix="Set it again.")
+            raise UserError(
+                "this is no API key: it has characters that keys never have",
+                where=self.config.key_from,
+                fix="Set it again.",
+            )
         return {"authorization": f"Bearer {key}"}
 
     def _error(self, what: str, fix: str = KEPT) -> UserError:

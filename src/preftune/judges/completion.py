@@ -14,7 +14,11 @@ from preftune.runs.http import message
 
 EMPTY, FILTERED = "empty", "filtered by the provider"
 CUT, CUT_EARLY = "cut at the token limit", "cut at the token limit, before an answer"
-REFUSED, TOO_LONG, FAILED = "refused by the model", "too long for the model", "without an answer, since the server failed"
+REFUSED, TOO_LONG, FAILED = (
+    "refused by the model",
+    "too long for the model",
+    "without an answer, since the server failed",
+)
 """Reasons why a question has no whole answer."""
 
 
@@ -50,7 +54,9 @@ class Next(Enum):
     stop = "no question will be answered"
 
 
-_THOUGHTS = re.compile(r"\s*(?:<(think|thinking|thought|reasoning)>.*?(?:</\1>|\Z)|\[THINK\].*?(?:\[/THINK\]|\Z))", re.DOTALL)
+_THOUGHTS = re.compile(
+    r"\s*(?:<(think|thinking|thought|reasoning)>.*?(?:</\1>|\Z)|\[THINK\].*?(?:\[/THINK\]|\Z))", re.DOTALL
+)
 _END_OF_THOUGHTS = re.compile(r"</think(?:ing)?>|\[/THINK\]")
 _WHOLE = (None, "", "stop", "eos", "eos_token", "stop_sequence", "end_turn", "tool_calls", "function_call")
 _LENGTH = ("length", "max_tokens")
@@ -95,7 +101,11 @@ def read_completion(answer: Any) -> Reply | None:
     except (AttributeError, IndexError, KeyError, TypeError):
         return None
     if isinstance(content, list):  # parts, some of which may be thoughts
-        content = "".join(str(part.get("text") or "") for part in content if isinstance(part, Mapping) and part.get("type") != "thinking")
+        content = "".join(
+            str(part.get("text") or "")
+            for part in content
+            if isinstance(part, Mapping) and part.get("type") != "thinking"
+        )
     text = without_thoughts(content) if isinstance(content, str) else ""
     if refusal:
         return Reply(text or str(refusal), REFUSED)
@@ -103,7 +113,10 @@ def read_completion(answer: Any) -> Reply | None:
         return Reply(text, CUT if text else CUT_EARLY)
     if finish not in _WHOLE:
         return Reply(
-            text, FILTERED if finish in ("content_filter", "sensitive", "safety", "SAFETY") else t("ended by {finish!s:.40}", finish)
+            text,
+            FILTERED
+            if finish in ("content_filter", "sensitive", "safety", "SAFETY")
+            else t("ended by {finish!s:.40}", finish),
         )
     return Reply(text, "" if text else EMPTY)
 
@@ -116,14 +129,17 @@ _NO_CREDIT = re.compile(
     re.I,
 )
 _FILTER = re.compile(
-    r"content.?(filter|policy|management|exists risk)|moderation|flagged|inspection|invalid_prompt|unsafe|high risk|敏感|违规", re.I
+    r"content.?(filter|policy|management|exists risk)|moderation|flagged|inspection|invalid_prompt|unsafe|high risk|敏感|违规",
+    re.I,
 )
 _LONG = re.compile(r"context.?(length|window|size)|too (long|large)|too many (input )?tokens|maximum.*tokens", re.I)
 _WRONG_KEY = re.compile(
-    r"(invalid|incorrect|wrong|missing).{0,20}api.?key|api.?key.{0,20}(not valid|invalid|incorrect|missing|expired)", re.I
+    r"(invalid|incorrect|wrong|missing).{0,20}api.?key|api.?key.{0,20}(not valid|invalid|incorrect|missing|expired)",
+    re.I,
 )
 _NO_MODEL = re.compile(
-    r"model_not_found|(invalid|unknown|no such) model|model\b.{0,80}\b(not exist|not found|not a valid|is not available)", re.I
+    r"model_not_found|(invalid|unknown|no such) model|model\b.{0,80}\b(not exist|not found|not a valid|is not available)",
+    re.I,
 )
 """Words of the errors of OpenAI, Azure, Anthropic, Google, DeepSeek, Moonshot, Alibaba, Zhipu, OpenRouter and vLLM."""
 
@@ -131,7 +147,11 @@ _NO_MODEL = re.compile(
 def _all_text(answer: Any) -> str:
     """An error's message, with its code and the setting that it is about."""
     error = answer.get("error", answer) if isinstance(answer, Mapping) else None
-    names = [str(error[name]) for name in ("code", "type", "param") if error.get(name)] if isinstance(error, Mapping) else []
+    names = (
+        [str(error[name]) for name in ("code", "type", "param") if error.get(name)]
+        if isinstance(error, Mapping)
+        else []
+    )
     return " ".join([*names, message(answer)])
 
 

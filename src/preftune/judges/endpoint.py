@@ -72,12 +72,18 @@ class Endpoint:
         key = lambda example, response: self._key(self.question(example, response), images_in(example.prompt))
         return [[verdicts[key(example, response)].score for response in example.responses] for example in examples]
 
-    def ask(self, examples: Sequence[Example], should_stop: Callable[[], bool] = lambda: False) -> Mapping[str, Verdict] | None:
+    def ask(
+        self, examples: Sequence[Example], should_stop: Callable[[], bool] = lambda: False
+    ) -> Mapping[str, Verdict] | None:
         """The verdicts on all responses, by question; None if `should_stop` ended it.
 
         Raises UserError if none of the first replies holds a score.
         """
-        asked = ((self.question(example, response), images_in(example.prompt)) for example in examples for response in example.responses)
+        asked = (
+            (self.question(example, response), images_in(example.prompt))
+            for example in examples
+            for response in example.responses
+        )
         questions = {self._key(*question): question for question in asked}
         missing = [key for key in questions if key not in self._saved]
         verdicts = {} if self._journal is None else self._saved
@@ -93,7 +99,11 @@ class Endpoint:
     def question(self, example: Example, response: Response) -> str:
         """The instruction with the record's texts filled in. Braces inside these texts stay as they are."""
         prompt = as_text(example.prompt, chinese=is_chinese(self.config.instruction))
-        values = {"prompt": prompt, "response": without_thoughts(response.text), "answer": example.reference_answer or ""}
+        values = {
+            "prompt": prompt,
+            "response": without_thoughts(response.text),
+            "answer": example.reference_answer or "",
+        }
         return re.sub(r"\{(prompt|response|answer)\}", lambda match: values[match[1]], self.config.instruction)
 
     def _key(self, question: str, images: Sequence[str] = ()) -> str:
@@ -105,10 +115,20 @@ class Endpoint:
         return Verdict(reply.text, score, reply.why or ("" if score is not None else "no score in the reply"))
 
     def _useless(self, last: Reply, count: int) -> UserError:
-        shown = t("the last one is {text!r}", last.text.strip()[:120]) if last.text else t("the last one was {why}", t(last.why))
-        fix = "Raise max_tokens of the endpoint." if last.is_cut else "Change instruction, lowest, highest or pattern of the endpoint."
+        shown = (
+            t("the last one is {text!r}", last.text.strip()[:120])
+            if last.text
+            else t("the last one was {why}", t(last.why))
+        )
+        fix = (
+            "Raise max_tokens of the endpoint."
+            if last.is_cut
+            else "Change instruction, lowest, highest or pattern of the endpoint."
+        )
         what = "none of the judge's first {n} replies holds a score from {lowest:g} to {highest:g}; {shown}"
-        return UserError(t(what, count, self.config.lowest, self.config.highest, shown), where=self.client.shown, fix=fix)
+        return UserError(
+            t(what, count, self.config.lowest, self.config.highest, shown), where=self.client.shown, fix=fix
+        )
 
 
 def _with_images(question: str, images: Sequence[str]) -> str | list[dict[str, Any]]:

@@ -60,7 +60,11 @@ class ListFunction:
         """What the data has: a column may be empty in all records of a call."""
         parameters = inspect.signature(function).parameters.values()
         self.takes = {one.name for one in parameters if one.kind in _FILLED}
-        self.needs = [one.name for one in parameters if one.kind in _FILLED and one.default is one.empty and one.name not in options]
+        self.needs = [
+            one.name
+            for one in parameters
+            if one.kind in _FILLED and one.default is one.empty and one.name not in options
+        ]
         self.takes_all = any(one.kind is one.VAR_KEYWORD for one in parameters)
         unknown = [] if self.takes_all else [option for option in options if option not in self.takes]
         if unknown:
@@ -74,7 +78,11 @@ class ListFunction:
             returned = self.function(**arguments)
             returned = _result(returned) if inspect.iscoroutine(returned) else returned
             if returned is None:
-                raise UserError("the reward function returned nothing", where=self.name, fix="End it with `return` and a list of numbers.")
+                raise UserError(
+                    "the reward function returned nothing",
+                    where=self.name,
+                    fix="End it with `return` and a list of numbers.",
+                )
             rewards = list(returned)
             numbers = iter([None if reward is None else float(reward) for reward in rewards])
         except UserError:
@@ -82,7 +90,11 @@ class ListFunction:
         except Exception as error:  # a user's function may raise anything
             what = t("the reward function {name} fails: {kind}: {error}", self.name, type(error).__name__, error)
             talks = any(isinstance(one, list) for one in arguments.get("completions", ()))
-            fix = 'In a conversation a completion is a list of messages, as in TRL: its text is completion[0]["content"].' if talks else ""
+            fix = (
+                'In a conversation a completion is a list of messages, as in TRL: its text is completion[0]["content"].'
+                if talks
+                else ""
+            )
             raise UserError(what, where=examples[0].where if examples else "", fix=fix) from error
         count = sum(len(example.responses) for example in examples)
         if len(rewards) != count:
@@ -99,7 +111,9 @@ class ListFunction:
         known |= {name: [None] * len(known["prompts"]) for name in sorted(self.columns - known.keys())}
         known |= {"trainer_state": self.state, "log_metric": log_metric, "log_extra": lambda column, values: None}
         if "images" in self.columns and (self.takes_all or "images" in self.takes):
-            known["images"] = [list(map(open_image, images_in(example.prompt))) for example in examples for _ in example.responses]
+            known["images"] = [
+                list(map(open_image, images_in(example.prompt))) for example in examples for _ in example.responses
+            ]
         if "reference_answer" in known:
             known = {**{name: known["reference_answer"] for name in _ANSWERS if name in self.takes}, **known}
         missing = [name for name in self.needs if name not in known]
@@ -109,7 +123,11 @@ class ListFunction:
         if missing:
             what = t("the reward function asks for {name!r}, and the data has no such column", missing[0])
             raise UserError(what, where=self.name, fix=t("There are {names}.", ", ".join(known)))
-        return {name: values for name, values in known.items() if (self.takes_all or name in self.takes) and name not in self.options}
+        return {
+            name: values
+            for name, values in known.items()
+            if (self.takes_all or name in self.takes) and name not in self.options
+        }
 
 
 def columns_of(examples: Sequence[Example]) -> set[str]:
@@ -126,7 +144,11 @@ def columns(examples: Sequence[Example]) -> dict[str, Any]:
     """
     pairs = [(example, response) for example in examples for response in example.responses]
     names = dict.fromkeys(name for example in examples for name in example.meta)
-    found = {name: [deepcopy(example.meta.get(name)) for example, _ in pairs] for name in names if name not in ("prompt", "completion")}
+    found = {
+        name: [deepcopy(example.meta.get(name)) for example, _ in pairs]
+        for name in names
+        if name not in ("prompt", "completion")
+    }
     for name in _PLACES:
         if any(getattr(example, name) is not None for example in examples):
             found[name] = [getattr(example, name) for example, _ in pairs]
@@ -151,16 +173,24 @@ def row_of(example: Example) -> dict[str, Any]:
     known = columns([replace(example, responses=(Response(""),))])
     answers = {} if example.reference_answer is None else dict.fromkeys(_ANSWERS, example.reference_answer)
     left_out = ("prompts", "completions")
-    return {**answers, "prompt": known["prompts"][0], **{name: values[0] for name, values in known.items() if name not in left_out}}
+    return {
+        **answers,
+        "prompt": known["prompts"][0],
+        **{name: values[0] for name, values in known.items() if name not in left_out},
+    }
 
 
 def _completion(example: Example, response: Response) -> str | list[dict[str, Any]]:
     if DIALOGUE in response.meta:
         dialogue = response.meta[DIALOGUE]
-        content = lambda turn: dialogue.get("lists", {}).get(turn.get("tool_call_id"), turn["content"])  # as TRL gives them
+        content = lambda turn: dialogue.get("lists", {}).get(
+            turn.get("tool_call_id"), turn["content"]
+        )  # as TRL gives them
         return [{**turn, "content": content(turn)} for turn in dialogue["messages"]]
     if isinstance(example.prompt, str):
-        return response.text.strip() if TOKEN_IDS in response.meta else response.text  # the space before a sampled text is no part of it
+        return (
+            response.text.strip() if TOKEN_IDS in response.meta else response.text
+        )  # the space before a sampled text is no part of it
     return [{"role": "assistant", "content": response.text}]
 
 

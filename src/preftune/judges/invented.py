@@ -30,12 +30,19 @@ _NAME = re.compile(
 _NO_NAMES = frozenset(("I", "I'm", "I'll", "I've", "I'd", "OK"))
 _GERMAN = re.compile(r"\b(?:der|das|dem|den|und|ist|sind|nicht|mit|für|eine?|einen|wir|Sie|am|im|zu)\b")
 _PROMISES = {
-    "refund": r"refund|reimburs|money back|退款|赔偿", "discount": r"discount|voucher|coupon|折扣|优惠|代金券",
+    "refund": r"refund|reimburs|money back|退款|赔偿",
+    "discount": r"discount|voucher|coupon|折扣|优惠|代金券",
     "guarantee": "guarantee|保证",
-    "free": "free of charge|for free|(?:is|are|delivered) free|免费|赠送", "replacement": r"replacement|(?:a|another) new one",
-    "compensation": "compensat", "call": r"(?:call|get|write) (?:you )?back", "weekend": "weekend", "tomorrow": "tomorrow|明天",
-}  # fmt: skip
-_PROMISE = re.compile("|".join(rf"(?P<{name}>(?<![a-z])(?:{words})[a-z]*)" for name, words in _PROMISES.items()), re.IGNORECASE)
+    "free": "free of charge|for free|(?:is|are|delivered) free|免费|赠送",
+    "replacement": r"replacement|(?:a|another) new one",
+    "compensation": "compensat",
+    "call": r"(?:call|get|write) (?:you )?back",
+    "weekend": "weekend",
+    "tomorrow": "tomorrow|明天",
+}
+_PROMISE = re.compile(
+    "|".join(rf"(?P<{name}>(?<![a-z])(?:{words})[a-z]*)" for name, words in _PROMISES.items()), re.IGNORECASE
+)
 
 
 def statements(text: str) -> Iterator[tuple[str, str]]:
@@ -63,7 +70,11 @@ class KnownTexts:
         """The statements of an answer that stand neither here nor in the question, each once. Thoughts before an answer state nothing."""
         own = _said(question)
         return list(
-            dict.fromkeys(words for words, plain in statements(without_thoughts(answer)) if plain not in self.said and plain not in own)
+            dict.fromkeys(
+                words
+                for words, plain in statements(without_thoughts(answer))
+                if plain not in self.said and plain not in own
+            )
         )
 
 
@@ -73,9 +84,15 @@ def _said(text: str) -> set[str]:
 
 def texts_of(example: Example) -> list[str]:
     """What a record says: its prompt, the responses that are not the worse ones, and what else its row holds."""
-    worse = {pair[1] for pair in strict_pairs(example)} | {n for n, one in enumerate(example.responses) if one.label is False}
+    worse = {pair[1] for pair in strict_pairs(example)} | {
+        n for n, one in enumerate(example.responses) if one.label is False
+    }
     said = [response.text for n, response in enumerate(example.responses) if n not in worse]
-    return [question_of(example), *said, *(text for text in (example.reference_answer, *example.meta.values()) if isinstance(text, str))]
+    return [
+        question_of(example),
+        *said,
+        *(text for text in (example.reference_answer, *example.meta.values()) if isinstance(text, str)),
+    ]
 
 
 def question_of(example: Example) -> str:
@@ -93,7 +110,13 @@ def summary(found: Iterable[Sequence[Sequence[str]]], models: Sequence[str]) -> 
     """How many answers of each model state what stands nowhere, with what the last model invents most often. `found`: for each question."""
     found = list(found)
     count = lambda side: sum(bool(answers[side]) for answers in found)
-    each = t(", ").join(t("{model} in {n} of {all}", model=model, n=count(side), all=len(found)) for side, model in enumerate(models))
+    each = t(", ").join(
+        t("{model} in {n} of {all}", model=model, n=count(side), all=len(found)) for side, model in enumerate(models)
+    )
     most = Counter(words.casefold() for answers in found for words in answers[-1]).most_common(SHOWN)
     named = t(" (most often: {words})", words=t(", ").join(words for words, _ in most)) if most else ""
-    return t("Answers with numbers, names or promises that stand nowhere in your data: {each}{named}.", each=each, named=named)
+    return t(
+        "Answers with numbers, names or promises that stand nowhere in your data: {each}{named}.",
+        each=each,
+        named=named,
+    )

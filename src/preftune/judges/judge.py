@@ -67,7 +67,9 @@ class Parts:
         return [_json(self.combine(one)) for one in self.each(examples)]
 
 
-def unscorable(part_scores: Mapping[str, np.ndarray], weights: Mapping[str, float], needed: Collection[str] = ()) -> np.ndarray:
+def unscorable(
+    part_scores: Mapping[str, np.ndarray], weights: Mapping[str, float], needed: Collection[str] = ()
+) -> np.ndarray:
     """Which responses have no combined score: a `needed` part has none, or all other parts with a weight have none.
 
     `part_scores` holds one array for each part, with NaN for unknown scores. Parts without an entry in `weights` have weight 1.
@@ -172,7 +174,9 @@ def _part(part: PartConfig, how: Mapping[str, Any]) -> Opened:
     if part.options:
         raise UserError("`options` are for rules, but this is a model", where=part.use, fix="Remove `options`.")
     source, how = load.locate(part.use), {**how, "label": part.label}
-    model: Encoder | Classifier = Encoder(source, **how) if load.reads_both_ways(source) else Classifier(part.use, **how)
+    model: Encoder | Classifier = (
+        Encoder(source, **how) if load.reads_both_ways(source) else Classifier(part.use, **how)
+    )
     facts = {"model": model.fingerprint, "max_length": how["max_length"], "precision": str(how["compute"])}
     if part.label:
         facts["label"] = part.label
@@ -184,7 +188,9 @@ def ask(judge: Judge, examples: Sequence[Example], name: str = "the judge") -> V
 
     Raises UserError if the judge fails or returns anything but N finite numbers or None.
     """
-    if not getattr(judge, "sees_images", True) and (seen := next((one for one in examples if images_in(one.prompt)), None)):
+    if not getattr(judge, "sees_images", True) and (
+        seen := next((one for one in examples if images_in(one.prompt)), None)
+    ):
         fix = "Use a reward model that reads images, a model behind an API, or a function."
         raise UserError(t("{name} reads text alone, and the prompts have images", name), where=seen.where, fix=fix)
     try:
@@ -202,14 +208,19 @@ def ask(judge: Judge, examples: Sequence[Example], name: str = "the judge") -> V
         try:
             array = np.asarray(given, dtype=np.float64)
         except (TypeError, ValueError):
-            raise UserError(t("{name} returned something else than numbers: {given!r:.80}", name, given), where=example.where) from None
+            raise UserError(
+                t("{name} returned something else than numbers: {given!r:.80}", name, given), where=example.where
+            ) from None
         if array.shape != (len(example.responses),):
             what = t("{name} returned {given} scores for {n} responses", name, array.size, len(example.responses))
             raise UserError(what, where=example.where, fix="It must return one number for each response, in order.")
         wrong = np.flatnonzero(~np.isfinite(array) & [value is not None for value in given])
         if len(wrong):
             at = int(wrong[0])
-            raise UserError(t("{name} returned the score {score} for response {number}", name, array[at], at + 1), where=example.where)
+            raise UserError(
+                t("{name} returned the score {score} for response {number}", name, array[at], at + 1),
+                where=example.where,
+            )
         scores.append(array)
     return scores
 

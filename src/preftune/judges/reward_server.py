@@ -49,7 +49,9 @@ class RewardServer:
         """The scores of all responses of the records; None where the server gives none."""
         asked = [(example, response) for example in examples for response in example.responses]
         with ThreadPoolExecutor(AT_ONCE, "rewards") as pool:
-            rewards = chain.from_iterable(pool.map(self._rewards, (asked[at : at + TEXTS] for at in range(0, len(asked), TEXTS))))
+            rewards = chain.from_iterable(
+                pool.map(self._rewards, (asked[at : at + TEXTS] for at in range(0, len(asked), TEXTS)))
+            )
         return [[next(rewards) for _ in example.responses] for example in examples]
 
     def _texts(self, example: Example, response: Response) -> tuple[str, str]:
@@ -63,13 +65,20 @@ class RewardServer:
 
     def _rewards(self, asked: Sequence[tuple[Example, Response]]) -> list[float | None]:
         prompts, queries = zip(*(self._texts(example, response) for example, response in asked), strict=True)
-        groups = [(example, [response for _, response in group]) for example, group in groupby(asked, key=lambda pair: pair[0])]
+        groups = [
+            (example, [response for _, response in group])
+            for example, group in groupby(asked, key=lambda pair: pair[0])
+        ]
         labels = [example.reference_answer or "" for example, _ in asked]
         question: dict[str, Any] = {
-            "query": queries, "prompts": prompts, "labels": labels,
-            "src": prompts, "tgt": labels, "response": [response.text for _, response in asked],  # PaddleNLP's names
+            "query": queries,
+            "prompts": prompts,
+            "labels": labels,
+            "src": prompts,
+            "tgt": labels,
+            "response": [response.text for _, response in asked],  # PaddleNLP's names
             "records": [own_row(_shown(*group)) for group in groups],  # for `preftune serve`, which has the template
-        }  # fmt: skip
+        }
         match urlsplit(self.url).path.rstrip("/").rpartition("/")[2]:
             case "predict":
                 # The default cuts on the right: after a long prompt, all responses would be lost and get one score.
@@ -77,18 +86,26 @@ class RewardServer:
                 question = {"inputs": inputs, "raw_scores": True, "truncate": True, "truncation_direction": "Left"}
             case "classify":
                 question = {"input": queries, "use_activation": False}
-                if self._tokenizer is not None:  # the template has written the special tokens; vLLM would add a second BOS
+                if (
+                    self._tokenizer is not None
+                ):  # the template has written the special tokens; vLLM would add a second BOS
                     question["add_special_tokens"] = False
         status, answer = self._answer(question)
         rewards = _rewards_in(answer)
         if status != 200 or not isinstance(rewards, list):
-            what = t("the reward server answers with status {status}: {answer}", status, without_secrets(message(answer)))
+            what = t(
+                "the reward server answers with status {status}: {answer}", status, without_secrets(message(answer))
+            )
             raise UserError(what, where=self.shown, fix='It must answer {"query": [...]} with {"rewards": [...]}.')
         if len(rewards) != len(asked):
-            raise UserError(t("the reward server gave {n} rewards for {all} responses", len(rewards), len(asked)), where=self.shown)
+            raise UserError(
+                t("the reward server gave {n} rewards for {all} responses", len(rewards), len(asked)), where=self.shown
+            )
         rewards = [one[0] if isinstance(one, list) and len(one) == 1 else one for one in rewards]  # `logits.tolist()`
         if odd := [one for one in rewards if isinstance(one, bool) or not isinstance(one, int | float | None)]:
-            raise UserError(t("a reward must be a number or null, not {value}", json.dumps(odd[0])[:80]), where=self.shown)
+            raise UserError(
+                t("a reward must be a number or null, not {value}", json.dumps(odd[0])[:80]), where=self.shown
+            )
         return rewards
 
     def _answer(self, question: Mapping[str, Any]) -> tuple[int, Any]:

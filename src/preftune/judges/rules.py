@@ -104,7 +104,11 @@ def find(word: str, options: Mapping[str, Any]) -> BoundRule:
         inspect.signature(rule).bind(None, None, **options)
     except TypeError as error:
         raise UserError(
-            t("the rule cannot be called with (example, response{options}): {error}", "".join(f", {name}" for name in options), error),
+            t(
+                "the rule cannot be called with (example, response{options}): {error}",
+                "".join(f", {name}" for name in options),
+                error,
+            ),
             where=word,
             fix="Write it as f(example, response) or as f(prompts, completions, **columns); it gets the judge's `options` by name.",
         ) from None
@@ -114,13 +118,20 @@ def find(word: str, options: Mapping[str, Any]) -> BoundRule:
 def _one_by_one(rule: Rule, name: str, examples: Sequence[Example]) -> list[list[float | None]]:
     def score(example: Example, number: int, response: Response) -> float | None:
         try:
-            value = rule(replace(example, meta=deepcopy(example.meta)), response)  # it may change a list, which the run reads again
+            value = rule(
+                replace(example, meta=deepcopy(example.meta)), response
+            )  # it may change a list, which the run reads again
             return None if value is None else float(value)
         except Exception as error:  # a user's function may raise anything
-            what = t("the rule {name} fails on response {number}: {kind}: {error}", name, number, type(error).__name__, error)
+            what = t(
+                "the rule {name} fails on response {number}: {kind}: {error}", name, number, type(error).__name__, error
+            )
             raise UserError(what, where=example.where) from error
 
-    return [[score(example, number, response) for number, response in enumerate(example.responses, start=1)] for example in examples]
+    return [
+        [score(example, number, response) for number, response in enumerate(example.responses, start=1)]
+        for example in examples
+    ]
 
 
 def own(word: str) -> Rule:

@@ -34,7 +34,9 @@ class Selected:
 
     def among(self, later: Selected) -> Selected:
         """This selection followed by `later`, a selection from its records, as one."""
-        return Selected(later.examples, self.before, later.after, self.prompts_without + later.prompts_without, self.unscored)
+        return Selected(
+            later.examples, self.before, later.after, self.prompts_without + later.prompts_without, self.unscored
+        )
 
 
 def finished(examples: Sequence[Example]) -> list[Example]:
@@ -86,7 +88,11 @@ def choose(examples: Sequence[Example], chooser: Chooser, by: str | None = None)
         before.append(scores)
         after.append(scores[chosen])
         if chosen:  # ranks among all responses mean nothing among the rest
-            kept.append(replace(example, responses=tuple(replace(example.responses[i], rank=None) for i in chosen), comparisons=()))
+            kept.append(
+                replace(
+                    example, responses=tuple(replace(example.responses[i], rank=None) for i in chosen), comparisons=()
+                )
+            )
     return Selected(kept, _flat(before), _flat(after), len(examples) - len(kept), unscored)
 
 
@@ -117,7 +123,9 @@ def vote(examples: Sequence[Example], *, weighted: bool = False, by: str | None 
         scores = scores_of(example, by) if weighted else np.ones(len(example.responses))
         if weighted and (scores < 0).any():
             raise UserError(
-                "a vote cannot have a negative weight", where=example.where, fix="Use scores from 0 to 1, or leave --weighted out."
+                "a vote cannot have a negative weight",
+                where=example.where,
+                fix="Use scores from 0 to 1, or leave --weighted out.",
             )
         answers = equal_answers([response.text for response in example.responses], example.question)
         votes: dict[int, float] = {}

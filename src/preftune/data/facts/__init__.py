@@ -74,7 +74,9 @@ class Facts:
 
     def _files(self) -> list[Path]:
         if not self.path.exists():
-            raise UserError("no such file or directory", where=str(self.path), fix="Give a folder with documents, or one of them.")
+            raise UserError(
+                "no such file or directory", where=str(self.path), fix="Give a folder with documents, or one of them."
+            )
         if self.path.is_file():
             return [self.path]
         return files_in(self.path)
@@ -104,9 +106,13 @@ class Facts:
     def system_turn(self, question: str, found: Sequence[Passage], before: str = "") -> Message:
         """The system turn with these passages, behind the text that it had `before`."""
         chinese = is_chinese(question)
-        told = (_TOLD if found else _NOTHING)[chinese].format(facts="\n\n".join(map(str, found)), not_known=self.not_known(question))
+        told = (_TOLD if found else _NOTHING)[chinese].format(
+            facts="\n\n".join(map(str, found)), not_known=self.not_known(question)
+        )
         sources = list(dict.fromkeys(passage.source for passage in found))
-        return Message("system", f"{before}\n\n{told}" if before else told, {FACTS: {"before": before, "sources": sources}})
+        return Message(
+            "system", f"{before}\n\n{told}" if before else told, {FACTS: {"before": before, "sources": sources}}
+        )
 
     def tell(self, turns: Sequence[Message], found: Sequence[Passage] | None = None) -> tuple[Message, ...]:
         """The conversation with the facts for its last question, instead of those that it had. `found` are other passages to tell."""
@@ -139,7 +145,11 @@ class Facts:
 
 def files_in(folder: Path) -> list[Path]:
     """The documents in a folder, read or not."""
-    return [file for file in sorted(folder.rglob("*")) if file.is_file() and file.name[0] not in ".~" and file.name != NOT_KNOWN]
+    return [
+        file
+        for file in sorted(folder.rglob("*"))
+        if file.is_file() and file.name[0] not in ".~" and file.name != NOT_KNOWN
+    ]
 
 
 def sources(turn: Message) -> list[str]:

@@ -66,7 +66,9 @@ def passages(path: Path) -> list[Passage]:
         if part:
             found.append(Passage(path.name, heading, "\n".join(part)))
     if not found:
-        raise UserError("this document has no text", where=str(path), fix="If it is scanned, save it with text recognition (OCR).")
+        raise UserError(
+            "this document has no text", where=str(path), fix="If it is scanned, save it with text recognition (OCR)."
+        )
     return found
 
 
@@ -111,7 +113,10 @@ def _kind(line: str) -> str:
 
 def _rows(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
     """The rows of a table in Markdown, as `lines_of` gives them. An empty header says nothing of the names."""
-    cells = [[cell.replace("\\|", "|").strip() for cell in _CELL.split(line.strip().removeprefix("|").removesuffix("|"))] for line in lines]
+    cells = [
+        [cell.replace("\\|", "|").strip() for cell in _CELL.split(line.strip().removeprefix("|").removesuffix("|"))]
+        for line in lines
+    ]
     has_header = len(lines) > 1 and bool(_RULE.fullmatch(lines[1]))
     rows = [cells[0], *cells[2:]] if has_header else cells
     top = next((row for row in rows if any(row)), [])
@@ -125,7 +130,9 @@ def _rows(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
 def _markdown(path: Path) -> str:
     kind = path.suffix.lower()
     if kind in WORKBOOKS:
-        return "\n\n".join(_table(sheet if _NAMED.match(sheet) else path.stem, sheet_cells(path, sheet)) for sheet in sheets(path))
+        return "\n\n".join(
+            _table(sheet if _NAMED.match(sheet) else path.stem, sheet_cells(path, sheet)) for sheet in sheets(path)
+        )
     if kind in TABLES:
         return _table(path.stem, delimited_cells(path, str(path)))
     if kind in _OF_ROWS:
@@ -153,16 +160,25 @@ def _of_word(path: Path) -> str:
     mammoth = import_package("mammoth", str(path), "documents")
     with path.open("rb") as file:
         try:
-            return _of_html(mammoth.convert_to_html(file, convert_image=mammoth.images.img_element(lambda image: {"src": ""})).value)
+            return _of_html(
+                mammoth.convert_to_html(file, convert_image=mammoth.images.img_element(lambda image: {"src": ""})).value
+            )
         except Exception as error:  # a broken file gives errors of many kinds
-            raise UserError(t("not a readable Word file: {error}", error), where=str(path), fix="Save it again as .docx.") from error
+            raise UserError(
+                t("not a readable Word file: {error}", error), where=str(path), fix="Save it again as .docx."
+            ) from error
 
 
 def _of_html(page: str) -> str:
     import_package("lxml", extra="documents")  # reads pages as browsers do
     markdownify = import_package("markdownify", extra="documents")
     page = _UNSEEN.sub(" ", page).replace("|", "\\|")
-    plain = {"escape_asterisks": False, "escape_underscores": False, "escape_misc": False, "strip": ["a", "em", "i", "img"]}
+    plain = {
+        "escape_asterisks": False,
+        "escape_underscores": False,
+        "escape_misc": False,
+        "strip": ["a", "em", "i", "img"],
+    }
     return str(markdownify.markdownify(page, heading_style="ATX", bs4_options="lxml", **plain))
 
 

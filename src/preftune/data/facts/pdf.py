@@ -50,7 +50,10 @@ def markdown_of_pdf(path: Path) -> str:
 def _joined(pages: Sequence[list[_Line]]) -> list[_Line]:
     """The lines of all pages, without their numbers. What stands at the top or the foot of each page comes once."""
     edges = [{line.text for line in [*page[:_EDGE], *page[-_EDGE:]]} for page in pages]
-    again = [{text for text in edge if text in before or text.strip("- ").isdigit()} for before, edge in pairwise([set[str](), *edges])]
+    again = [
+        {text for text in edge if text in before or text.strip("- ").isdigit()}
+        for before, edge in pairwise([set[str](), *edges])
+    ]
     return [line for page, known in zip(pages, again, strict=True) for line in page if line.text not in known]
 
 
@@ -65,7 +68,11 @@ def _lines(page: Any) -> Iterator[_Line]:
                 yield _Line(tables[box])
             tables[box] = ""
             continue
-        beside = [one["x1"] for one, other in zip(lines, sizes, strict=True) if other <= _LARGER * size and _overlap(one, line)]
+        beside = [
+            one["x1"]
+            for one, other in zip(lines, sizes, strict=True)
+            if other <= _LARGER * size and _overlap(one, line)
+        ]
         next_word = len(below["text"].partition(" ")[0]) + 1
         would_end = line["x1"] + next_word * (line["x1"] - line["x0"]) / len(line["text"])
         yield _Line(line["text"], size, would_end > max(beside) and not _END.search(line["text"]))
@@ -73,7 +80,9 @@ def _lines(page: Any) -> Iterator[_Line]:
 
 def _is_within(thing: Mapping[str, Any], box: Sequence[float]) -> bool:
     left, top, right, bottom = box
-    return bool(left <= (thing["x0"] + thing["x1"]) / 2 <= right and top <= (thing["top"] + thing["bottom"]) / 2 <= bottom)
+    return bool(
+        left <= (thing["x0"] + thing["x1"]) / 2 <= right and top <= (thing["top"] + thing["bottom"]) / 2 <= bottom
+    )
 
 
 def _overlap(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
@@ -82,5 +91,7 @@ def _overlap(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
 
 def as_markdown(table: Sequence[Sequence[str | None]]) -> str:
     """A table with an empty header: which row has the names of the columns is found out later."""
-    rows = ["| " + " | ".join(" ".join((cell or "").split()).replace("|", "\\|") for cell in row) + " |" for row in table]
+    rows = [
+        "| " + " | ".join(" ".join((cell or "").split()).replace("|", "\\|") for cell in row) + " |" for row in table
+    ]
     return "\n".join([*(mark * len(table[0]) + "|" for mark in ("|  ", "| --- ")), *rows])

@@ -66,12 +66,16 @@ def _are_names(first: Row, *below: Row) -> bool:
     marks = [(_marks(name), [_marks(row[at]) for row in below if row[at]]) for at, name in enumerate(first)]
     if any(others and all(others) and not own for own, others in marks):
         return True
-    return len(first) > 2 and bool(below) and not any(own and 2 * others.count(own) > len(others) for own, others in marks)
+    return (
+        len(first) > 2 and bool(below) and not any(own and 2 * others.count(own) > len(others) for own, others in marks)
+    )
 
 
 def _goes_on(row: Row, last: Row) -> bool:
     """Whether a row has its numbers where the last one above an empty row has them."""
-    return bool(last) and all(_marks(cell) == _marks(other) for cell, other in zip(row, last, strict=False) if cell and other)
+    return bool(last) and all(
+        _marks(cell) == _marks(other) for cell, other in zip(row, last, strict=False) if cell and other
+    )
 
 
 def _marks(cell: str) -> list[str]:

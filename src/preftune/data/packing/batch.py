@@ -189,12 +189,20 @@ class Batch:
         """The batch without the last token of each response, which predicts nothing: all that a language model has to read."""
         if not len(self.last):
             return self
-        layout = replace(self.layout, records=tuple((prompt, tuple(n - 1 for n in sizes)) for prompt, sizes in self.layout.records))
+        layout = replace(
+            self.layout, records=tuple((prompt, tuple(n - 1 for n in sizes)) for prompt, sizes in self.layout.records)
+        )
         kept = on_device(np.delete(np.arange(self.tokens), self.layout.last), self.input_ids.device)
         ids, positions = self.input_ids[kept], self.position_ids[kept]
         predict = self.predict - torch.searchsorted(self.last, self.predict)  # as many places as tokens left out before
         return replace(
-            self, layout=layout, last=self.last[:0], place=self.place[:0], input_ids=ids, position_ids=positions, predict=predict
+            self,
+            layout=layout,
+            last=self.last[:0],
+            place=self.place[:0],
+            input_ids=ids,
+            position_ids=positions,
+            predict=predict,
         )
 
     def to(self, device: torch.device | str) -> Batch:
@@ -210,7 +218,11 @@ class Batch:
     @property
     def for_teacher(self) -> Batch:
         """The batch as the method's teacher reads it."""
-        return self if self.teacher is None else replace(self.teacher, temperature=self.temperature, sequence=self.sequence)
+        return (
+            self
+            if self.teacher is None
+            else replace(self.teacher, temperature=self.temperature, sequence=self.sequence)
+        )
 
     def per_response(self, values: Tensor) -> Tensor:
         """Sum [M] token values into [G, N] float64: losses use small differences between large sums of log-probabilities."""
@@ -228,7 +240,9 @@ class Batch:
         return grid.index_put((self.cell,), values).view(*self.present.shape, *rest)
 
 
-def collate(tokenized: Sequence[TokenizedRecord], totals: Totals | None = None, reduction: Reduction = by_token) -> Batch:
+def collate(
+    tokenized: Sequence[TokenizedRecord], totals: Totals | None = None, reduction: Reduction = by_token
+) -> Batch:
     """Pack records into one row. `totals` are those of the whole step; by default this batch is the whole step."""
     totals = totals or Totals.of(tokenized)
     width = max(len(t.responses) for t in tokenized)
@@ -249,7 +263,9 @@ def collate(tokenized: Sequence[TokenizedRecord], totals: Totals | None = None, 
     for g, record in enumerate(tokenized):
         p, n = len(record.prompt), len(record.responses)
         if p == 0:
-            raise ValueError(f"record {record.id} has an empty prompt: its first response token has nothing to be predicted from")
+            raise ValueError(
+                f"record {record.id} has an empty prompt: its first response token has nothing to be predicted from"
+            )
         own = shared if g else 0
         ids.append(record.prompt[own:])
         positions.append(np.arange(own, p))
@@ -300,7 +316,9 @@ def collate(tokenized: Sequence[TokenizedRecord], totals: Totals | None = None, 
         response_weight=torch.from_numpy(response_weight).float(),
         ids=tuple(t.id for t in tokenized),
         reference_logprobs=torch.from_numpy(reference) if known else None,
-        features=torch.from_numpy(np.concatenate([f for t in tokenized for f in t.features or ()])) if tokenized[0].features else None,
+        features=torch.from_numpy(np.concatenate([f for t in tokenized for f in t.features or ()]))
+        if tokenized[0].features
+        else None,
         margin=maybe(margin),
         labels=maybe(labels),
         target_ratings=maybe(rated),
@@ -310,7 +328,9 @@ def collate(tokenized: Sequence[TokenizedRecord], totals: Totals | None = None, 
         },
         numbers={name: torch.tensor([t.numbers[name] for t in tokenized]) for name in tokenized[0].numbers},
         images=BatchImages.of([t.images for t in tokenized]),
-        teacher=collate(list(map(_as_taught, tokenized))) if any(t.teacher_prompt is not None for t in tokenized) else None,
+        teacher=collate(list(map(_as_taught, tokenized)))
+        if any(t.teacher_prompt is not None for t in tokenized)
+        else None,
     )
 
 
@@ -343,7 +363,9 @@ def microbatches(tokenized: Sequence[TokenizedRecord], tokens_per_microbatch: in
     sizes = [t.tokens - shared for t in tokenized]
     bins: list[list[int]] = []
     leaves = 1 << len(sizes).bit_length()
-    room = [tokens_per_microbatch - shared] * (2 * leaves)  # a tree: free tokens of each bin, and above them the larger of two
+    room = [tokens_per_microbatch - shared] * (
+        2 * leaves
+    )  # a tree: free tokens of each bin, and above them the larger of two
     for index in sorted(range(len(sizes)), key=lambda i: -sizes[i]):
         size = sizes[index]
         node = 1 if size <= room[1] else leaves + len(bins)

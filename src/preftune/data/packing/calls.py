@@ -58,7 +58,9 @@ def require_readable_calls(template: Template, tools: Tools) -> None:
     question, call = [Message("user", "Hi")], Call("preftune0call", {"preftune0name": "preftune0value"})
     asked = {"type": "function", "function": {"name": call.name, "arguments": call.arguments}, "id": "preftune0"}
     try:
-        written = template.response(template.prompt(question, tools), question, tools, Response("", extra={"tool_calls": [asked]}))
+        written = template.response(
+            template.prompt(question, tools), question, tools, Response("", extra={"tool_calls": [asked]})
+        )
     except Refused as refused:
         fix = "Use a model that was trained with tools."
         raise UserError("the model's chat template has no tools", where="tools", fix=fix) from refused
@@ -83,7 +85,9 @@ def _json_call(text: str, at: int) -> tuple[Call | None, int]:
 def _typed(pairs: Sequence[tuple[str, str]], name: str, tools: Tools) -> dict[str, Any]:
     """Arguments given as text, as the tool takes them: everything but texts is JSON."""
     functions = [tool.get("function", tool) for tool in tools]
-    known: dict[str, Any] = next((one.get("parameters", {}).get("properties", {}) for one in functions if one.get("name") == name), {})
+    known: dict[str, Any] = next(
+        (one.get("parameters", {}).get("properties", {}) for one in functions if one.get("name") == name), {}
+    )
     return {key: value if known.get(key, {}).get("type") == "string" else _or_text(value) for key, value in pairs}
 
 

@@ -94,9 +94,13 @@ class ChatTokenizer:
         ids_of = lambda text: [index for index in tokenizer(text, add_special_tokens=False).input_ids if index in added]
         around = self._read_template()
         before, between, after = map(ids_of, around[:3])
-        special = {index for index, token in added.items() if token.special} | set(tokenizer.all_special_ids) & added.keys()
+        special = {index for index, token in added.items() if token.special} | set(
+            tokenizer.all_special_ids
+        ) & added.keys()
         self.turn_end = self._turn_end([index for index in after if index in special])
-        self.turn_ends = frozenset({self.turn_end, *eos_ids} | ({tokenizer.eos_token_id} if tokenizer.eos_token_id is not None else set()))
+        self.turn_ends = frozenset(
+            {self.turn_end, *eos_ids} | ({tokenizer.eos_token_id} if tokenizer.eos_token_id is not None else set())
+        )
         # Some models don't mark the tokens that open a turn as special. After them may come <think>, which responses contain too.
         self.special = frozenset(special)
         control = special | {*before, *between[:1]} | self.turn_ends & added.keys()
@@ -164,9 +168,15 @@ class ChatTokenizer:
         """Lines about what a chat template does with plain prompts and system turns, or none."""
         if not self.has_template:
             return []
-        system = sum(not isinstance(e.prompt, str) and any(turn.role == "system" for turn in e.prompt) for e in examples)
+        system = sum(
+            not isinstance(e.prompt, str) and any(turn.role == "system" for turn in e.prompt) for e in examples
+        )
         lines = []
-        if system and not self.template.takes_system and self.takes(Example((Message("system", "Hi"), Message("user", "Hi")), ())):
+        if (
+            system
+            and not self.template.takes_system
+            and self.takes(Example((Message("system", "Hi"), Message("user", "Hi")), ()))
+        ):
             text = "The chat template leaves out the system turns of {n:,} records: --system join puts their text into the first user turn."
             lines += [t(text, system)]
         texts = [example.prompt for example in examples if isinstance(example.prompt, str) and example.prompt]
@@ -174,8 +184,13 @@ class ChatTokenizer:
             return lines
         kept = sum(isinstance(self.as_turns(text), str) for text in texts)
         if self.keeps_plain_prompts:
-            return [*lines, t("{n:,} prompts are plain text and are used without the chat template (data.template: none).", kept)]
-        turns = "{n:,} plain prompts become user turns of the chat template; data.template=none keeps the text as it is."
+            return [
+                *lines,
+                t("{n:,} prompts are plain text and are used without the chat template (data.template: none).", kept),
+            ]
+        turns = (
+            "{n:,} plain prompts become user turns of the chat template; data.template=none keeps the text as it is."
+        )
         same = '{n:,} prompts are formatted already (control tokens, or "Assistant:" at the end) and stay as they are.'
         return [*lines, listed([t(turns, len(texts) - kept)] * (kept < len(texts)) + [t(same, kept)] * (kept > 0), " ")]
 
@@ -203,7 +218,11 @@ class ChatTokenizer:
         self.tokenizer.chat_template = ("{{ bos_token }}" if self._adds_bos else "") + (TEXT if goes_on else PLAIN)
         self._read_template()
         if goes_on:
-            return [t("The model has no chat template. It learns to go on with the text of a prompt, and keeps that as its template.")]
+            return [
+                t(
+                    "The model has no chat template. It learns to go on with the text of a prompt, and keeps that as its template."
+                )
+            ]
         text = (
             "The model has no chat template. It learns conversations as `Human: ... Assistant: ...`, and keeps that as its template: "
             "chat_template=FILE.jinja sets another one."
@@ -212,8 +231,15 @@ class ChatTokenizer:
 
     def _go_on(self, examples: Sequence[Example]) -> bool:
         """Whether most responses go on in the text of their prompts, with a space or a colon between them. Without responses: yes."""
-        pairs = [(str(example.prompt), response.text) for example in examples if example.prompt for response in example.responses]
-        one_text = [before[-1] in " \n\t:\uff1a" or after[:1].isspace() or self.formatted(before) for before, after in pairs]
+        pairs = [
+            (str(example.prompt), response.text)
+            for example in examples
+            if example.prompt
+            for response in example.responses
+        ]
+        one_text = [
+            before[-1] in " \n\t:\uff1a" or after[:1].isspace() or self.formatted(before) for before, after in pairs
+        ]
         return 2 * sum(one_text) >= len(pairs)
 
     def _render(self, prompt: str | Sequence[Message], tools: Tools) -> str:
@@ -248,7 +274,9 @@ class ChatTokenizer:
         answered = f"whole.rpartition({word})[0] ~ {word}" if end in after else f"whole ~ {word}"
         around = lambda template: ENDING.format(template=bos + template.removesuffix("\n"), answered=answered)
         own = tokenizer.chat_template
-        tokenizer.chat_template = {name: around(text) for name, text in own.items()} if isinstance(own, dict) else around(own)
+        tokenizer.chat_template = (
+            {name: around(text) for name, text in own.items()} if isinstance(own, dict) else around(own)
+        )
 
     def _with_images(self, text: str, prompt: str | Sequence[Message]) -> tuple[str, PromptImages | None]:
         """The rendered text of a prompt with all tokens of its images, and these. Raises UserError for an image that cannot be read."""
@@ -304,7 +332,15 @@ class ChatTokenizer:
             return kept, []
         self._require_few(refused, len(examples), on_error)
         places = ", ".join(map(self._place, refused[:3])) + (" ..." if len(refused) > 3 else "")
-        return kept, [t("{n:,} of {all:,} prompts are left out: {why} ({places}).", len(refused), len(examples), meaning(REFUSED), places)]
+        return kept, [
+            t(
+                "{n:,} of {all:,} prompts are left out: {why} ({places}).",
+                len(refused),
+                len(examples),
+                meaning(REFUSED),
+                places,
+            )
+        ]
 
     def _refusal(self, example: Example) -> Refused:
         """Why the chat template refuses a record that it does refuse."""
@@ -319,7 +355,9 @@ class ChatTokenizer:
         """Where a refused record is, with the turn."""
         refused = self._refusal(example)
         at = self.template.refused_turn(refused)
-        return f"{example.where or example.id}" + ("" if at is None else t(" turn {at} ({role})", at + 1, refused.turns[at].role))
+        return f"{example.where or example.id}" + (
+            "" if at is None else t(" turn {at} ({role})", at + 1, refused.turns[at].role)
+        )
 
     def _require_few(self, refused: Sequence[Example], total: int, on_error: OnError) -> None:
         """Raise UserError if more records are refused than `on_error` allows, or all."""
@@ -330,7 +368,9 @@ class ChatTokenizer:
         skip = t(" Or {skip}.", SKIP) if len(refused) < total else ""
         raise UserError(share + error.what, where=refused[0].where, fix=error.fix + skip)
 
-    def encode(self, example: Example, max_length: int | None, counts: TokenizedCounts | None = None) -> TokenizedRecord | str:
+    def encode(
+        self, example: Example, max_length: int | None, counts: TokenizedCounts | None = None
+    ) -> TokenizedRecord | str:
         """The record with its tokens, or the reason why it has none (a key of `REASONS`). `counts` counts its truncated responses.
 
         Truncation keeps the start; a truncated response gets no end-of-turn token.
@@ -371,7 +411,9 @@ class ChatTokenizer:
             prompt=np.asarray(self._known(prompt), dtype=np.int64),
             responses=tuple(responses),
             finished=tuple(finished),
-            step_labels=step_labels(example, responses, self.decode) if any(r.steps for r in example.responses) else None,
+            step_labels=step_labels(example, responses, self.decode)
+            if any(r.steps for r in example.responses)
+            else None,
             images=images,
             **judgements(example),
         )
@@ -402,7 +444,9 @@ class ChatTokenizer:
         if self._next_turn.search(said):
             return None
         if not isinstance(turns, str):
-            said = said.removeprefix(" ") if isinstance(example.prompt, str) else said  # after plain text a response begins with a space
+            said = (
+                said.removeprefix(" ") if isinstance(example.prompt, str) else said
+            )  # after plain text a response begins with a space
             said = self._lead + thoughts.behind(text, said, finished=response.finished)
         return self._control.hide(said)
 
@@ -412,7 +456,9 @@ class ChatTokenizer:
         if not prompt or not isinstance(self.as_turns(prompt), str):
             return text[:end].strip()
         before = self.encode_text(str(prompt))[-PROMPT_END:]
-        whole = whole_letters(self.decode([*before, *ids]))[len(self.decode(before)) :]  # alone, some tokenizers drop the first space
+        whole = whole_letters(self.decode([*before, *ids]))[
+            len(self.decode(before)) :
+        ]  # alone, some tokenizers drop the first space
         return whole[: None if end is None else end + len(whole) - len(text)].rstrip()
 
     def without_end(self, text: str) -> str:
@@ -471,7 +517,10 @@ class ChatTokenizer:
                 kept.append(example)
         if refused:
             self._require_few(refused, len(data.examples), on_error)
-            dropped += [Dropped(self._place(example) if n < PLACES else example.where, REFUSED) for n, example in enumerate(refused)]
+            dropped += [
+                Dropped(self._place(example) if n < PLACES else example.where, REFUSED)
+                for n, example in enumerate(refused)
+            ]
         if counts.separate:
             warning = "%d responses were tokenised apart from their prompts, because together the prompts' last tokens would change"
             log.warning(warning, counts.separate)
@@ -526,7 +575,9 @@ class ChatTokenizer:
         if min(size, len(ids)) < 2:
             return "no_response_tokens"
         starts = range(0, len(ids) - 1, size - 1)
-        cut = lambda at: replace(record, prompt=ids[at : at + 1], responses=(ids[at + 1 : at + size],), finished=(at == starts[-1],))
+        cut = lambda at: replace(
+            record, prompt=ids[at : at + 1], responses=(ids[at + 1 : at + size],), finished=(at == starts[-1],)
+        )
         return [cut(at) for at in starts]
 
     def decode(self, ids: Sequence[int], *, special: bool = False) -> str:
@@ -563,12 +614,26 @@ def split_turns(example: Example) -> list[Example]:
     """
     if isinstance(example.prompt, str):
         return [example]
-    history = [(k, Response(turn.content, extra=turn.extra)) for k, turn in enumerate(example.prompt) if k and _is_trained(turn)]
-    return [*(replace(example, prompt=example.prompt[:k], responses=(response,), comparisons=()) for k, response in history), example]
+    history = [
+        (k, Response(turn.content, extra=turn.extra))
+        for k, turn in enumerate(example.prompt)
+        if k and _is_trained(turn)
+    ]
+    return [
+        *(
+            replace(example, prompt=example.prompt[:k], responses=(response,), comparisons=())
+            for k, response in history
+        ),
+        example,
+    ]
 
 
 def _is_trained(turn: Message) -> bool:
-    return turn.role == "assistant" and bool(turn.content.strip() or "tool_calls" in turn.extra) and turn.extra.get("weight") != 0
+    return (
+        turn.role == "assistant"
+        and bool(turn.content.strip() or "tool_calls" in turn.extra)
+        and turn.extra.get("weight") != 0
+    )
 
 
 def _of_pictures(example: Example) -> bool:

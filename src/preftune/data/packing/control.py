@@ -25,7 +25,9 @@ class ControlTokens:
 
     def __init__(self, tokenizer: Any, tokens: Iterable[str]) -> None:
         self.tokenizer = tokenizer
-        self.tokens = sorted(tokens, key=lambda token: (-len(token), token))  # a longer token goes before one that it begins with
+        self.tokens = sorted(
+            tokens, key=lambda token: (-len(token), token)
+        )  # a longer token goes before one that it begins with
         self._control = re.compile("|".join(map(re.escape, self.tokens)) or r"(?!)")
         self._key = secrets.token_hex(8)  # random, so that no text can contain a name
         self._hidden = re.compile(rf"\({self._key}:(\d+)\)")
@@ -55,8 +57,12 @@ class ControlTokens:
         from tokenizers import Tokenizer
 
         if not getattr(self.tokenizer, "is_fast", False):
-            what = "a message has a control token in its text, and this model's tokenizer cannot read it as ordinary text"
-            raise UserError(what, where="model", fix="Take it out of the message, or use a model with a tokenizer.json.")
+            what = (
+                "a message has a control token in its text, and this model's tokenizer cannot read it as ordinary text"
+            )
+            raise UserError(
+                what, where="model", fix="Take it out of the message, or use a model with a tokenizer.json."
+            )
         names = {token: self._name(token) for token in self.tokens}
         state = json.loads(self.tokenizer.backend_tokenizer.to_str())
         added = {names.get(token["content"], token["content"]): token["id"] for token in state["added_tokens"]}
@@ -72,4 +78,6 @@ class ControlTokens:
         if model.get("unk_token"):
             model["unk_token"] = names.get(model["unk_token"], model["unk_token"])
         copy = Tokenizer.from_str(json.dumps(state))
-        return copy, {number: index for token, index in added.items() if (number := copy.token_to_id(token)) is not None}
+        return copy, {
+            number: index for token, index in added.items() if (number := copy.token_to_id(token)) is not None
+        }

@@ -40,7 +40,9 @@ class ImageReader:
         self.processor = processor
         self.expanded = lru_cache(2**16)(lambda text, images: self.read(text, images)[0])
         """The text alone: a run asks for it several times."""
-        self.token_ids = torch.tensor([int(token) for token in processor.image_token_ids if token is not None], dtype=torch.long)
+        self.token_ids = torch.tensor(
+            [int(token) for token in processor.image_token_ids if token is not None], dtype=torch.long
+        )
 
     def read(self, text: str, images: Sequence[str]) -> tuple[str, dict[str, Tensor]]:
         """The text with all tokens of its images, and what the processor makes of both. Raises UserError, also for a broken image."""
@@ -49,7 +51,10 @@ class ImageReader:
         try:
             made = processor(text=[text], images=[opened], return_tensors="pt")
         except (ValueError, IndexError, StopIteration) as error:
-            what = t("the model's processor refuses the images of a prompt: {error}", str(error).partition("\n")[0] or type(error).__name__)
+            what = t(
+                "the model's processor refuses the images of a prompt: {error}",
+                str(error).partition("\n")[0] or type(error).__name__,
+            )
             raise UserError(what, fix="The chat template must write each image: use the model's own.") from error
         return noting.text, {name: value for name, value in made.items() if isinstance(value, Tensor)}
 
@@ -115,7 +120,9 @@ class BatchImages:
 
     def to(self, device: torch.device | str) -> BatchImages:
         """The same on a device."""
-        records = tuple({name: value.to(device, non_blocking=True) for name, value in record.items()} for record in self.records)
+        records = tuple(
+            {name: value.to(device, non_blocking=True) for name, value in record.items()} for record in self.records
+        )
         return replace(self, records=records, token_ids=self.token_ids.to(device))
 
     def part(self, indices: Sequence[int]) -> BatchImages | None:
@@ -135,5 +142,7 @@ class BatchImages:
 
 def _joined(tensors: Sequence[Tensor]) -> Tensor:
     largest = [max(sizes) for sizes in zip(*(tensor.shape[1:] for tensor in tensors), strict=True)]
-    room = lambda tensor: [n for size, most in zip(reversed(tensor.shape[1:]), reversed(largest)) for n in (0, most - size)]
+    room = lambda tensor: [
+        n for size, most in zip(reversed(tensor.shape[1:]), reversed(largest)) for n in (0, most - size)
+    ]
     return torch.cat([F.pad(tensor, room(tensor)) for tensor in tensors])

@@ -21,7 +21,9 @@ class Cursor:
     taken: int = 0
 
 
-def steps(count: int, prompts_per_step: int, epochs: int, seed: int, start: Cursor | None = None) -> Iterator[tuple[np.ndarray, Cursor]]:
+def steps(
+    count: int, prompts_per_step: int, epochs: int, seed: int, start: Cursor | None = None
+) -> Iterator[tuple[np.ndarray, Cursor]]:
     """Record indices of each step, and the cursor after it. The last step of an epoch may be smaller; no record is skipped or repeated."""
     cursor = start or Cursor()
     for epoch in range(cursor.epoch, epochs):

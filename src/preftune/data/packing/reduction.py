@@ -23,12 +23,16 @@ class Totals:
     @staticmethod
     def of(tokenized: Sequence[TokenizedRecord]) -> Totals:
         """Counts over these records."""
-        return Totals(sum(float(_tokens_of(t).sum()) for t in tokenized), sum(map(_responses_of, tokenized)), len(tokenized))
+        return Totals(
+            sum(float(_tokens_of(t).sum()) for t in tokenized), sum(map(_responses_of, tokenized)), len(tokenized)
+        )
 
 
 def _responses_of(record: TokenizedRecord) -> int:
     """Responses that count in a mean over responses."""
-    return len(record.responses) - (0 if record.weights is None else int((np.isnan(record.scores) & (record.weights == 0)).sum()))
+    return len(record.responses) - (
+        0 if record.weights is None else int((np.isnan(record.scores) & (record.weights == 0)).sum())
+    )
 
 
 def _tokens_of(record: TokenizedRecord) -> np.ndarray:
@@ -55,7 +59,9 @@ def by_prompt(tokenized: Sequence[TokenizedRecord], totals: Totals) -> np.ndarra
 def _spread(tokenized: Sequence[TokenizedRecord], weight: Callable[[TokenizedRecord, int], float]) -> np.ndarray:
     """[M] token weights: each response's `weight` on each of its tokens, times the response's own weight."""
     own = lambda t, n: 1.0 if t.weights is None else float(t.weights[n])
-    return np.concatenate([np.full(t.loss_tokens(n), weight(t, n) * own(t, n)) for t in tokenized for n in range(len(t.responses))])
+    return np.concatenate(
+        [np.full(t.loss_tokens(n), weight(t, n) * own(t, n)) for t in tokenized for n in range(len(t.responses))]
+    )
 
 
 Reduction = Callable[[Sequence[TokenizedRecord], Totals], np.ndarray]

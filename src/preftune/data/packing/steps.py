@@ -40,13 +40,17 @@ def step_ends(response: Response, where: str = "") -> list[int]:
     for number, step in enumerate(response.steps, start=1):
         start = response.text.find(step.text, at)
         if start < 0:
-            raise UserError(t("step {number} is not in the response's text after the steps before it", number), where=where)
+            raise UserError(
+                t("step {number} is not in the response's text after the steps before it", number), where=where
+            )
         at = start + len(step.text)
         ends.append(at)
     return ends
 
 
-def last_tokens(ids: Sequence[int], decode: Callable[[Sequence[int]], str], text: str, ends: Sequence[int]) -> list[int]:
+def last_tokens(
+    ids: Sequence[int], decode: Callable[[Sequence[int]], str], text: str, ends: Sequence[int]
+) -> list[int]:
     """Index of the token that completes each piece of `text` ending at `ends` (characters); -1 for one that the tokens do not reach.
 
     White space is not counted, since a tokenizer may add or remove it at the start. There the tokens may also have another tag of a thought
@@ -67,13 +71,17 @@ def last_tokens(ids: Sequence[int], decode: Callable[[Sequence[int]], str], text
     return tokens
 
 
-def step_labels(example: Example, ids: Sequence[np.ndarray], decode: Callable[[Sequence[int]], str]) -> tuple[np.ndarray, ...]:
+def step_labels(
+    example: Example, ids: Sequence[np.ndarray], decode: Callable[[Sequence[int]], str]
+) -> tuple[np.ndarray, ...]:
     """`TokenizedRecord.step_labels` of a record, from the token ids of its responses. Steps that were cut off are left out."""
     marked = []
     for response, own in zip(example.responses, ids, strict=True):
         values = np.full(len(own), np.nan)
         for step, at in zip(
-            response.steps, last_tokens(own.tolist(), decode, response.text, step_ends(response, example.where)), strict=True
+            response.steps,
+            last_tokens(own.tolist(), decode, response.text, step_ends(response, example.where)),
+            strict=True,
         ):
             if at >= 0 and step.label is not None:
                 values[at] = step.label
@@ -81,12 +89,16 @@ def step_labels(example: Example, ids: Sequence[np.ndarray], decode: Callable[[S
     return tuple(marked)
 
 
-def at_ends(record: TokenizedRecord, example: Example, decode: Callable[[Sequence[int]], str], per: str) -> TokenizedRecord:
+def at_ends(
+    record: TokenizedRecord, example: Example, decode: Callable[[Sequence[int]], str], per: str
+) -> TokenizedRecord:
     """The record with a loss mask that is True on the last token of every segment of its responses."""
     masks = []
     for ids, response in zip(record.responses, example.responses, strict=True):
         mask = np.zeros(len(ids), dtype=bool)
-        reached = [at for at in last_tokens(ids.tolist(), decode, response.text, segment_ends(response.text, per)) if at >= 0]
+        reached = [
+            at for at in last_tokens(ids.tolist(), decode, response.text, segment_ends(response.text, per)) if at >= 0
+        ]
         mask[reached or [len(ids) - 1]] = True
         masks.append(mask)
     return replace(record, loss_mask=tuple(masks))
@@ -97,7 +109,10 @@ def steps_of_spans(response: Response, kinds: Sequence[str], per: str) -> Respon
     ends = segment_ends(response.text, per)
     errors = [span for span in response.spans if span.attribute in kinds and span.value > 0]
     steps = [
-        StepLabel(response.text[start:end].strip(), -1.0 if any(span.start < end and start < span.end for span in errors) else 1.0)
+        StepLabel(
+            response.text[start:end].strip(),
+            -1.0 if any(span.start < end and start < span.end for span in errors) else 1.0,
+        )
         for start, end in zip([0, *ends], ends, strict=False)
     ]
     return replace(response, steps=tuple(steps))

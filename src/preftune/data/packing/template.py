@@ -104,13 +104,18 @@ class Template:
         before, shown, _ = self._behind_answer([replace(turns[0], content=_TOOL), *turns[1:]]).partition(_TOOL)
         if not shown:
             raise Refused(t("the chat template writes no {role} turn behind an answer", turns[0].role), _FIX)
-        return self._behind_answer(turns)[min((before.find(end) + len(end) for end in ends if end in before), default=0) :]
+        return self._behind_answer(turns)[
+            min((before.find(end) + len(end) for end in ends if end in before), default=0) :
+        ]
 
     def _behind_answer(self, turns: Sequence[Message]) -> str:
         """What follows the text of an answer: it calls the tools whose results are among `turns`, if the template shows calls."""
         results = [turn.extra for turn in turns if turn.role == "tool"] if self.shows_calls else []
         call = lambda extra: {"name": extra.get("name", _CALL), "arguments": {_SAID: _SAID}}
-        calls = [{"id": extra.get("tool_call_id", "preftune0"), "type": "function", "function": call(extra)} for extra in results]
+        calls = [
+            {"id": extra.get("tool_call_id", "preftune0"), "type": "function", "function": call(extra)}
+            for extra in results
+        ]
         answer = Message("assistant", "", {"tool_calls": calls}) if calls else Message("assistant", _SAID)
         _, answered, behind = self._write([Message("user", "Hi"), answer, *turns], (), cue=True).rpartition(_SAID)
         if not answered:
@@ -137,7 +142,9 @@ class Template:
 
     def _put_before(self, start: str) -> None:
         own = self.tokenizer.chat_template or PLAIN
-        self.tokenizer.chat_template = {name: start + text for name, text in own.items()} if isinstance(own, dict) else start + own
+        self.tokenizer.chat_template = (
+            {name: start + text for name, text in own.items()} if isinstance(own, dict) else start + own
+        )
 
     def spoken(self, response: Response) -> Response:
         """The response with its reasoning in its text, if the template leaves reasoning out."""
@@ -145,7 +152,9 @@ class Template:
         if not hidden or "tool_calls" in response.extra:
             return response
         text = thoughts.as_text(str(response.extra[hidden[0]]), response.text)
-        return replace(response, text=text, extra={key: value for key, value in response.extra.items() if key not in hidden})
+        return replace(
+            response, text=text, extra={key: value for key, value in response.extra.items() if key not in hidden}
+        )
 
     def writes(self, response: Response) -> bool:
         """Whether the response is more than its text, so that only the template can write it."""
@@ -156,12 +165,16 @@ class Template:
         if "tool_calls" in response.extra:
             self._require_calls()
         if isinstance(turns, str):
-            raise Refused("a response with a tool call or reasoning needs a prompt of messages", "Write the prompt as messages.")
+            raise Refused(
+                "a response with a tool call or reasoning needs a prompt of messages", "Write the prompt as messages."
+            )
         whole = self._write([*turns, Message("assistant", response.text, response.extra)], tools, cue=False)
         same = next((at for at, (a, b) in enumerate(zip(prompt, whole)) if a != b), min(len(prompt), len(whole)))
         # only the cue for the response may differ: some templates open a thought there that they leave out in the history
         if same < len(prompt) and same < len(self._write(turns, tools, cue=False)):
-            raise Refused("the chat template changes the prompt when a response with a tool call or reasoning follows", _FIX)
+            raise Refused(
+                "the chat template changes the prompt when a response with a tool call or reasoning follows", _FIX
+            )
         return thoughts.behind(prompt, whole[same:].rstrip(), finished=True)
 
     def error(self, refused: Refused) -> UserError:
@@ -171,8 +184,14 @@ class Template:
             return UserError(refused.why, fix=refused.fix)
         turns = refused.turns
         joins = turns[at].role == "system" and at == 0 and len(turns) > 1 and turns[1].role == "user"
-        fix = "Add --system join to put the text of the system turn into the first user turn." if joins else "Check the order of the turns."
-        return UserError(t("the chat template refuses turn {turn} ({role}): {why}", at + 1, turns[at].role, refused.why), fix=fix)
+        fix = (
+            "Add --system join to put the text of the system turn into the first user turn."
+            if joins
+            else "Check the order of the turns."
+        )
+        return UserError(
+            t("the chat template refuses turn {turn} ({role}): {why}", at + 1, turns[at].role, refused.why), fix=fix
+        )
 
     def refused_turn(self, refused: Refused) -> int | None:
         """Index of the first turn that the template does not take, if that is the reason."""

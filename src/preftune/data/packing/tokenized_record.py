@@ -124,7 +124,11 @@ def judgements(example: Example) -> dict[str, Any]:
     """The fields of a `TokenizedRecord` that hold what people or models said of the record's responses."""
     count = len(example.responses)
     preference = np.zeros((count, count))
-    disputed = {frozenset((comparison.first, comparison.second)) for comparison in example.comparisons if comparison.outcome != 0.5}
+    disputed = {
+        frozenset((comparison.first, comparison.second))
+        for comparison in example.comparisons
+        if comparison.outcome != 0.5
+    }
     for (i, j), share in preferences(example).items():
         if share != 0.5 or {i, j} in disputed:
             preference[i, j], preference[j, i] = share, 1 - share
@@ -155,7 +159,11 @@ def _margin(example: Example) -> np.ndarray | None:
     strengths: dict[tuple[int, int], list[float]] = {}
     for comparison in example.comparisons:
         if comparison.strength is not None and comparison.outcome != 0.5:
-            pair = (comparison.first, comparison.second) if comparison.outcome > 0.5 else (comparison.second, comparison.first)
+            pair = (
+                (comparison.first, comparison.second)
+                if comparison.outcome > 0.5
+                else (comparison.second, comparison.first)
+            )
             strengths.setdefault(pair, []).append(comparison.strength)
     margin = np.zeros((len(example.responses), len(example.responses)))
     for pair, values in strengths.items():
@@ -175,7 +183,9 @@ def without_equal(record: TokenizedRecord) -> TokenizedRecord:
     if labels is not None:
         labels = np.where([len(set(labels[row & ~np.isnan(labels)])) > 1 for row in same], np.nan, labels)
     margin = None if record.margin is None else np.where(same, 0.0, record.margin)
-    return replace(record, scores=scores, preference=np.where(same, 0.0, record.preference), margin=margin, labels=labels)
+    return replace(
+        record, scores=scores, preference=np.where(same, 0.0, record.preference), margin=margin, labels=labels
+    )
 
 
 def join_turns(turns: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
@@ -207,7 +217,9 @@ def _joined(record: TokenizedRecord, turn: TokenizedRecord) -> TokenizedRecord |
         turn,
         prompt=record.prompt,
         responses=(np.concatenate([record.responses[0], between, turn.responses[0]]),),
-        loss_mask=(np.concatenate([mask, np.zeros(len(between), dtype=bool), np.ones(len(turn.responses[0]), dtype=bool)]),),
+        loss_mask=(
+            np.concatenate([mask, np.zeros(len(between), dtype=bool), np.ones(len(turn.responses[0]), dtype=bool)]),
+        ),
     )
 
 

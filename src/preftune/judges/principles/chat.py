@@ -47,7 +47,10 @@ class Local:
     """A model on this machine."""
 
     def __init__(
-        self, open_sampler: Callable[[], tuple[Sampler, ChatTokenizer]], policy: Callable[[], LanguageModel], sampling: Sampling
+        self,
+        open_sampler: Callable[[], tuple[Sampler, ChatTokenizer]],
+        policy: Callable[[], LanguageModel],
+        sampling: Sampling,
     ) -> None:
         self._open, self._policy, self.sampling = open_sampler, policy, sampling
 
@@ -82,7 +85,9 @@ class Remote:
 
     def __init__(self, config: EndpointConfig) -> None:
         self.client = ChatClient(config)
-        self._chooser = ChatClient(config.model_copy(update={"max_tokens": None}))  # a model may think long before it names a letter
+        self._chooser = ChatClient(
+            config.model_copy(update={"max_tokens": None})
+        )  # a model may think long before it names a letter
         self.trial = Trial[Reply](lambda reply: _choice(reply) is not None, self._unclear, CHOICES)
         """Ends the work where the first answers name neither (A) nor (B)."""
 
@@ -97,7 +102,9 @@ class Remote:
             yield at, None if letter is None else float(letter == "A")
 
     def _unclear(self, last: Reply, count: int) -> UserError:
-        shown = t("the last one is {text!r}", last.text[:120]) if last.text else t("the last one was {why}", t(last.why))
+        shown = (
+            t("the last one is {text!r}", last.text[:120]) if last.text else t("the last one was {why}", t(last.why))
+        )
         what = t("none of the model's first {n} answers chooses (A) or (B); {shown}", count, shown)
         return UserError(what, where=self.client.shown, fix="Change the question, or choose another model.")
 
@@ -110,7 +117,10 @@ def api_turns(conversation: Conversation) -> list[dict[str, Any]]:
         message: dict[str, Any] = {"role": turn.role, "content": for_api(turn)}
         if calls := turn.extra.get("tool_calls"):
             named = [{"id": f"call_{len(turns)}_{n}", "type": "function", **call} for n, call in enumerate(calls)]
-            message |= {"content": turn.content or None, "tool_calls": [{**call, "function": _written(call["function"])} for call in named]}
+            message |= {
+                "content": turn.content or None,
+                "tool_calls": [{**call, "function": _written(call["function"])} for call in named],
+            }
             unanswered = [call["id"] for call in named]
         elif turn.role == "tool":
             call_id = turn.extra.get("tool_call_id")
@@ -124,7 +134,10 @@ def api_turns(conversation: Conversation) -> list[dict[str, Any]]:
 
 def _written(function: Mapping[str, Any]) -> dict[str, Any]:
     arguments = function.get("arguments", {})
-    return {**function, "arguments": arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)}
+    return {
+        **function,
+        "arguments": arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False),
+    }
 
 
 CHOICES = 20
@@ -154,12 +167,16 @@ def _choice(reply: Reply) -> str | None:
 
 
 @contextmanager
-def open_chat(model: str, sampling: Sampling, *, precision: str, console: Console, where: str = "--model") -> Iterator[Chat]:
+def open_chat(
+    model: str, sampling: Sampling, *, precision: str, console: Console, where: str = "--model"
+) -> Iterator[Chat]:
     """The model on this machine, or the one that `https://HOST/v1#MODEL` names; `where` is the option that an error names."""
     if "://" in model:
         config = address(model, where, temperature=sampling.temperature, max_tokens=sampling.max_new_tokens)
         yield Remote(config)
         return
     device = find_device()
-    with Responder(model, compute=compute_dtype(precision, device), device=device, cache_gb=2.0, console=console) as responder:
+    with Responder(
+        model, compute=compute_dtype(precision, device), device=device, cache_gb=2.0, console=console
+    ) as responder:
         yield Local(responder.open, lambda: responder.policy, sampling)

@@ -44,7 +44,12 @@ class Keeps:
         template, yes, no = (CHINESE, "是", "否") if chinese else (ENGLISH, "Yes", "No")
         responses = [(example, response) for example in examples for response in example.responses]
         questions = [
-            template.format(as_text(example.prompt, chinese=chinese), without_thoughts(response.text), self.principle.question, *answers)
+            template.format(
+                as_text(example.prompt, chinese=chinese),
+                without_thoughts(response.text),
+                self.principle.question,
+                *answers,
+            )
             for example, response in responses
             for answers in ((yes, no), (no, yes))
         ]
@@ -61,7 +66,9 @@ def open_principles(file: Path, model: str, precision: str) -> tuple[dict[str, K
     """A judge for each principle of the file, by its name, and what their scores depend on."""
     written, opened = load(file), ExitStack()
     chat = opened.enter_context(
-        open_chat(model, Sampling(512, 0.0), precision=precision, console=progress_console(), where="judge.principles_model")
+        open_chat(
+            model, Sampling(512, 0.0), precision=precision, console=progress_console(), where="judge.principles_model"
+        )
     )
     facts = {"principles": sha256_of(file), "asked": identity(model)}
     return {one.name: Keeps(one, chat, opened) for one in written.principles}, facts

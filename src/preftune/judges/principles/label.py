@@ -107,7 +107,9 @@ def label(
     a soft label for reward models and DPO. `name` is written as the annotator. Without `both_orders`, each pair is asked about once, in a
     random order: half the questions, and position bias becomes noise.
     """
-    ask = lambda record, i, j, a, b: question(principles, drawn(principles, record.id, i * 1000 + j, seed).choice, record, a, b)
+    ask = lambda record, i, j, a, b: question(
+        principles, drawn(principles, record.id, i * 1000 + j, seed).choice, record, a, b
+    )
     swapped = lambda record, i, j: chance(record.id, i * 1000 + j, f"order {seed}") % 2 == 1
     once = None if both_orders else swapped
     pairs = in_both_orders(records, chat, ask, journal, once=once, on_done=on_done, should_stop=should_stop)
@@ -124,5 +126,7 @@ def label(
         comparisons[record.id].append(Comparison(i, j, outcome, annotator=name))
     clear = [value for pair in pairs for value in pair[3:] if value is not None]
     plain = lambda record: tuple(replace(one, rank=None, score=None) for one in record.responses)
-    examples = [replace(record, responses=plain(record), comparisons=tuple(comparisons[record.id])) for record in records]
+    examples = [
+        replace(record, responses=plain(record), comparisons=tuple(comparisons[record.id])) for record in records
+    ]
     return Labelled([one for one in examples if one.comparisons], len(pairs), unclear, sum(clear) / max(len(clear), 1))

@@ -49,7 +49,9 @@ class RevisionStage:
             return turns
         response = texts[self.number - 2] if self.number % 2 == 0 else texts[self.number - 1]
         turns += [Message("assistant", response), Message("user", principle.critique)]
-        return turns if self.number % 2 else [*turns, Message("assistant", texts[-1]), Message("user", principle.revision)]
+        return (
+            turns if self.number % 2 else [*turns, Message("assistant", texts[-1]), Message("user", principle.revision)]
+        )
 
 
 def revise(
@@ -81,7 +83,11 @@ def revise(
     done = sum(len(own) if all(map(_usable, own.values())) else len(stages) for own in replies.values())
     on_done(done)
     for stage in stages:
-        asked = [one for one in records if stage.number not in replies[one.id] and all(map(_usable, replies[one.id].values()))]
+        asked = [
+            one
+            for one in records
+            if stage.number not in replies[one.id] and all(map(_usable, replies[one.id].values()))
+        ]
         if not asked:
             continue
         before = lambda record: [replies[record.id][n].text for n in range(stage.number)]  # noqa: B023
@@ -115,7 +121,10 @@ def _revised(record: Example, replies: dict[int, Reply], principles: Principles,
             break
         meta: dict[str, Any] = {"round": number}
         if number:
-            meta |= {"principle": drawn(principles, record.id, number, seed).name, "critique": replies[2 * number - 1].text}
+            meta |= {
+                "principle": drawn(principles, record.id, number, seed).name,
+                "critique": replies[2 * number - 1].text,
+            }
         responses.append(Response(reply.text, rank=rounds + 1 - number, finished=reply.why != CUT, meta=meta))
     if any(response.finished for response in responses):
         while not responses[-1].finished:

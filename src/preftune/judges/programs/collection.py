@@ -80,11 +80,21 @@ def _name_of(node: ast.AST) -> str:
 
 
 def _loaded_names(*nodes: ast.AST) -> set[str]:
-    return {name.id for node in nodes for name in ast.walk(node) if isinstance(name, ast.Name) and isinstance(name.ctx, ast.Load)}
+    return {
+        name.id
+        for node in nodes
+        for name in ast.walk(node)
+        if isinstance(name, ast.Name) and isinstance(name.ctx, ast.Load)
+    }
 
 
 def _stored_names(*nodes: ast.AST) -> set[str]:
-    return {name.id for node in nodes for name in ast.walk(node) if isinstance(name, ast.Name) and isinstance(name.ctx, ast.Store)}
+    return {
+        name.id
+        for node in nodes
+        for name in ast.walk(node)
+        if isinstance(name, ast.Name) and isinstance(name.ctx, ast.Store)
+    }
 
 
 def _drop_test_runners(statements: Sequence[ast.stmt]) -> Iterator[ast.stmt]:
@@ -107,7 +117,9 @@ def _call_check(statements: Sequence[ast.stmt], entry_point: str) -> list[ast.st
     if not check.args.args:
         return parse_tests("check()").body
     if not entry_point:
-        raise ValueError(t("the tests define `check`, but the record has no column `entry_point` with the function to check"))
+        raise ValueError(
+            t("the tests define `check`, but the record has no column `entry_point` with the function to check")
+        )
     return parse_tests(f"check({entry_point})").body
 
 
@@ -124,12 +136,21 @@ def _require_supported(module: ast.Module) -> None:
         elif isinstance(node, ast.Attribute) and _name_of(node.value) == "pytest":
             features = [node.attr]
         elif isinstance(node, ast.Call) and _name_of(node) in ("fixture", "parametrize"):
-            features = [f"{_name_of(node)}({word.arg}=...)" for word in node.keywords if word.arg in ("params", "name", "indirect")]
+            features = [
+                f"{_name_of(node)}({word.arg}=...)"
+                for word in node.keywords
+                if word.arg in ("params", "name", "indirect")
+            ]
         elif isinstance(node, ast.Attribute) and node.attr == "usefixtures":
             features = ["mark.usefixtures"]
         for name in modules:
             if name.partition(".")[0] not in _IMPORTABLE and id(node) not in optional:
-                raise ValueError(t("the tests import {name!r}, which the sandbox does not have; the answer's module is `solution`", name))
+                raise ValueError(
+                    t(
+                        "the tests import {name!r}, which the sandbox does not have; the answer's module is `solution`",
+                        name,
+                    )
+                )
         for name in features:
             if name not in pytest_api.__all__:
                 raise ValueError(t("the tests use {feature}, which the sandbox does not support", f"pytest.{name}"))
@@ -173,14 +194,20 @@ def _is_check(statement: ast.stmt, functions: set[str]) -> bool:
             return True
         if isinstance(node, ast.Call) and _name_of(node).startswith(("assert", "raises")):
             return True
-        if isinstance(node, ast.Expr) and _name_of(node.value) in functions and _name_of(node.value).startswith(("check", "test")):
+        if (
+            isinstance(node, ast.Expr)
+            and _name_of(node.value) in functions
+            and _name_of(node.value).startswith(("check", "test"))
+        ):
             return True
     return False
 
 
 def _split_checks(statements: Sequence[ast.stmt], sources: Sequence[str], checks: Sequence[int]) -> Iterator[str]:
     """Yield a script for each check, with the statements before it. The last one also gets those after it."""
-    variables = _stored_names(*(node for node in statements if not isinstance(node, _Function | ast.ClassDef | ast.Assert)))
+    variables = _stored_names(
+        *(node for node in statements if not isinstance(node, _Function | ast.ClassDef | ast.Assert))
+    )
     before: list[str] = []
     for index, (statement, source) in enumerate(zip(statements, sources, strict=True)):
         if index not in checks:
@@ -258,4 +285,6 @@ def _require_fixtures(module: ast.Module, function: _Function, marks: Sequence[a
     required = function.args.args[: len(function.args.args) - len(function.args.defaults)]
     for parameter in required:
         if parameter.arg not in known:
-            raise ValueError(t("{test} needs the fixture {name!r}, which the tests do not define", function.name, parameter.arg))
+            raise ValueError(
+                t("{test} needs the fixture {name!r}, which the tests do not define", function.name, parameter.arg)
+            )

@@ -144,4 +144,6 @@ def _read_call(function: str, arguments: Any, expected: Any) -> CallTest:
     try:  # One JSON value for each line, as in LiveCodeBench.
         return CallTest(function, [json.loads(line) for line in arguments.splitlines()], json.loads(expected))
     except (ValueError, TypeError, AttributeError):
-        raise ValueError(t("with `fn_name`, each input must be a list of arguments, not {input!r:.80}", arguments)) from None
+        raise ValueError(
+            t("with `fn_name`, each input must be a list of arguments, not {input!r:.80}", arguments)
+        ) from None

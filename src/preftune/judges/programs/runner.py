@@ -141,7 +141,9 @@ class _Child:
 
 
 @contextmanager
-def _start_child(server: _Server, job: dict[str, Any], source: IO[bytes], sink: IO[bytes], seconds: int) -> Iterator[_Child]:
+def _start_child(
+    server: _Server, job: dict[str, Any], source: IO[bytes], sink: IO[bytes], seconds: int
+) -> Iterator[_Child]:
     """Run `job` with `source` and `sink` as its standard input and output, and stop it at the end of the block."""
     status_reader, status_writer = _open_pipe()
     with status_reader:

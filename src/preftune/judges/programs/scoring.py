@@ -24,7 +24,12 @@ _RECORDS_PER_CHUNK = 256
 
 
 def passes_tests(
-    example: Example, response: Response, *, column: str = DEFAULT_COLUMN, every: bool = False, seconds: int = DEFAULT_SECONDS
+    example: Example,
+    response: Response,
+    *,
+    column: str = DEFAULT_COLUMN,
+    every: bool = False,
+    seconds: int = DEFAULT_SECONDS,
 ) -> float:
     """Share of the tests in a column that the response's program passes; with `every` 1 if it passes all, else 0.
 
@@ -66,7 +71,9 @@ class CheckedTests:
         self.column = options.get("column", DEFAULT_COLUMN)
         self.seconds = options.get("seconds", DEFAULT_SECONDS)
         if type(self.seconds) is not int or self.seconds < 1:
-            raise UserError("the time limit must be a whole number of seconds, 1 or more", where="judge.options.seconds")
+            raise UserError(
+                "the time limit must be a whole number of seconds, 1 or more", where="judge.options.seconds"
+            )
         self._checked: set[bytes] = set()
 
     def __call__(self, examples: Sequence[Example]) -> Any:
@@ -88,7 +95,11 @@ class CheckedTests:
         fix = t("Correct the tests, or remove the record.")
         if len(refused) > 1:
             others = ", ".join(other.where for other, _ in refused[1:4]) + (" ..." if len(refused) > 4 else "")
-            fix = t("Correct the tests, or remove the record. {n} records have unusable tests; next: {others}", len(refused), others)
+            fix = t(
+                "Correct the tests, or remove the record. {n} records have unusable tests; next: {others}",
+                len(refused),
+                others,
+            )
         raise UserError(problem, where=example.where, fix=fix)
 
     def _find_problems(self, examples: Sequence[Example]) -> dict[int, str]:
@@ -104,7 +115,9 @@ class CheckedTests:
             digest = hashlib.sha256(ascii(suite).encode()).digest()
             if digest not in self._checked:
                 unchecked.append((index, digest, suite))
-        numbers = map_in_parallel(partial(_find_vacuous_test, seconds=self.seconds), [suite for _, _, suite in unchecked])
+        numbers = map_in_parallel(
+            partial(_find_vacuous_test, seconds=self.seconds), [suite for _, _, suite in unchecked]
+        )
         for (index, digest, suite), number in zip(unchecked, numbers, strict=True):
             if number is None:
                 self._checked.add(digest)

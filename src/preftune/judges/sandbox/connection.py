@@ -42,7 +42,9 @@ class Connection:
     was printed here since the last message; the other side prints it, so that tests can capture it.
     """
 
-    def __init__(self, *, permits: Callable[[str, list[Any]], bool] | None = None, take_output: Callable[[], str] = str):
+    def __init__(
+        self, *, permits: Callable[[str, list[Any]], bool] | None = None, take_output: Callable[[], str] = str
+    ):
         self._permits = permits
         self._take_output = take_output
         self._reader = open(0, "rb", closefd=False)  # noqa: SIM115
@@ -169,7 +171,9 @@ def _exit_on_error() -> Iterator[None]:
         os._exit(1)
 
 
-def _create_exception(kind: type[BaseException], arguments: Any, attributes: dict[str, Any], message: str) -> BaseException:
+def _create_exception(
+    kind: type[BaseException], arguments: Any, attributes: dict[str, Any], message: str
+) -> BaseException:
     if not issubclass(kind, BaseException):
         raise TypeError("not an exception")
     error = kind.__new__(kind, *arguments)

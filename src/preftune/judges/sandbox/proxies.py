@@ -14,16 +14,49 @@ Request = Callable[..., Any]
 """request(operation, *arguments) runs one of `OPERATIONS` in the other process."""
 
 _COMPARISONS = ("eq", "lt", "le", "gt", "ge")
-_ARITHMETIC = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", "and", "or", "xor", "lshift", "rshift")
+_ARITHMETIC = (
+    "add",
+    "sub",
+    "mul",
+    "truediv",
+    "floordiv",
+    "mod",
+    "pow",
+    "matmul",
+    "and",
+    "or",
+    "xor",
+    "lshift",
+    "rshift",
+)
 _CONVERSIONS: dict[str, Callable[..., Any]] = {
-    "abs": abs, "bool": bool, "complex": complex, "float": float, "index": operator.index, "int": int, "round": round,
-    "ceil": math.ceil, "floor": math.floor, "neg": operator.neg, "pos": operator.pos, "invert": operator.invert,
-}  # fmt: skip
+    "abs": abs,
+    "bool": bool,
+    "complex": complex,
+    "float": float,
+    "index": operator.index,
+    "int": int,
+    "round": round,
+    "ceil": math.ceil,
+    "floor": math.floor,
+    "neg": operator.neg,
+    "pos": operator.pos,
+    "invert": operator.invert,
+}
 _PROTOCOLS: dict[str, Callable[..., Any]] = {
-    "iter": iter, "next": next, "len": len, "reversed": reversed, "hash": hash, "str": str, "repr": repr,
-    "format": format, "getitem": operator.getitem, "setitem": operator.setitem, "delitem": operator.delitem,
+    "iter": iter,
+    "next": next,
+    "len": len,
+    "reversed": reversed,
+    "hash": hash,
+    "str": str,
+    "repr": repr,
+    "format": format,
+    "getitem": operator.getitem,
+    "setitem": operator.setitem,
+    "delitem": operator.delitem,
     "enter": lambda target: target.__enter__(),
-}  # fmt: skip
+}
 OPERATIONS: dict[str, Callable[..., Any]] = {
     **{name: getattr(operator, f"__{name}__") for name in (*_COMPARISONS, *_ARITHMETIC)},
     **_CONVERSIONS,
@@ -81,7 +114,9 @@ class Proxy:
         return self._plain_base or type(self)  # A named tuple is an instance of `tuple`.
 
 
-def create_proxy_class(name: str, bases: list[type], methods: list[str], plain_base: type | None, request: Request) -> type:
+def create_proxy_class(
+    name: str, bases: list[type], methods: list[str], plain_base: type | None, request: Request
+) -> type:
     """Return a proxy class that has those of `SPECIAL_METHODS` that are named in `methods`."""
     namespace: dict[str, Any] = {method: SPECIAL_METHODS[method] for method in methods}
     namespace.update(__slots__=(), _request=staticmethod(request), _plain_base=plain_base)

@@ -17,7 +17,15 @@ from preftune.judges.sandbox.modules import SOLUTION_MODULES
 from preftune.judges.sandbox.proxies import unwrap
 
 PASSED, FAILED = b"1", b"0"
-IMPLICIT_MODULES = {"math": "math", "np": "numpy", "numpy": "numpy", "pytest": "pytest", "re": "re", "sys": "sys", "unittest": "unittest"}
+IMPLICIT_MODULES = {
+    "math": "math",
+    "np": "numpy",
+    "numpy": "numpy",
+    "pytest": "pytest",
+    "re": "re",
+    "sys": "sys",
+    "unittest": "unittest",
+}
 """Modules that tests often use without importing them. An answer cannot replace them."""
 _MODULE_NAME = "tests"
 
@@ -78,7 +86,13 @@ def _is_permitted(operation: str, arguments: list[Any]) -> bool:
 
 
 def _run_code_test(
-    names: list[str], look_up: Callable[[str], Any], code: str, answer_names: list[str], target: list[str], part: int, parts: int
+    names: list[str],
+    look_up: Callable[[str], Any],
+    code: str,
+    answer_names: list[str],
+    target: list[str],
+    part: int,
+    parts: int,
 ) -> None:
     """Run `code`, then the test function or method `target`, if any. Raises if the test fails."""
 
@@ -118,9 +132,13 @@ def _run_code_test(
         pytest_api.run_case(namespace, owner, name, arguments)
 
 
-def _run_call_test(names: list[str], look_up: Callable[[str], Any], function: str, arguments: list[Any], expected: Any) -> None:
+def _run_call_test(
+    names: list[str], look_up: Callable[[str], Any], function: str, arguments: list[Any], expected: Any
+) -> None:
     """Call a function, or a method of `Solution`, and compare as APPS does. Raises if the test fails."""
-    call = getattr(look_up("Solution")(), function) if "Solution" in names and function not in names else look_up(function)
+    call = (
+        getattr(look_up("Solution")(), function) if "Solution" in names and function not in names else look_up(function)
+    )
     result = call(*map(_restore_integer_keys, arguments))
     # The expected value was stored as JSON, which has neither tuples nor integer keys. APPS often wraps it in a list.
     actual = json.loads(json.dumps(unwrap(result), default=_to_json))
