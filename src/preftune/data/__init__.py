@@ -1,1 +1,1 @@
-"""Data: from files to records, to tokens, to batches."""
+"""The data pipeline: files to records, records to tokens, tokens to batches."""

@@ -1,4 +1,4 @@
-"""Records on their way from files to a run, and a reason for each row that was left out."""
+"""`Dataset`: the records read from a source, with the reason for every dropped row."""
 
 from __future__ import annotations
 
@@ -30,12 +30,14 @@ class Dropped:
     detail: str = ""
 
     def __str__(self) -> str:
-        return f"{self.where} {self.reason}{f' ({self.detail})' if self.detail else ''}"
+        if self.detail:
+            return f"{self.where} {self.reason} ({self.detail})"
+        return f"{self.where} {self.reason}"
 
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """The columns of a file: `used` has {column: field}, `questions` say how to use what is left out and seems to matter."""
+    """Column usage of a file. `used` is {column: field}; `questions` hint at unused columns that seem to matter."""
 
     used: Mapping[str, str] = field(default_factory=dict)
     unused: tuple[str, ...] = ()
@@ -43,38 +45,40 @@ class Account:
 
     def __str__(self) -> str:
         renamed = [column if column == name else f"{name} <- {column}" for column, name in self.used.items()]
-        return t("Columns: {names}", _some(renamed)) + (
-            t("; not used: {names}", _some(self.unused)) if self.unused else ""
-        )
+        text = t("Columns: {names}", _some(renamed))
+        if self.unused:
+            text += t("; not used: {names}", _some(self.unused))
+        return text
 
     def lines(self) -> list[str]:
-        """One line about the columns if there are any, and one for each question."""
-        return [*([str(self)] if self.used else []), *self.questions]
+        """Return one line about the columns, if any are used, and one line per hint."""
+        if self.used:
+            return [str(self), *self.questions]
+        return list(self.questions)
 
     def reading(self, reads: Callable[[str], bool]) -> Account:
-        """The account of a run that reads these columns as they are."""
-        more = {name: name for name in self.unused if reads(name)}
-        unused = tuple(name for name in self.unused if name not in more)
-        return Account(
-            {**self.used, **more},
-            unused,
-            tuple(one for one in self.questions if getattr(one, "column", None) not in more),
-        )
+        """Return the column usage of a run that also reads, unchanged, the columns for which `reads` is true."""
+        also_used = {name: name for name in self.unused if reads(name)}
+        unused = tuple(name for name in self.unused if name not in also_used)
+        questions = tuple(hint for hint in self.questions if getattr(hint, "column", None) not in also_used)
+        return Account({**self.used, **also_used}, unused, questions)
 
     def __add__(self, other: Account) -> Account:
-        """The account of several files."""
+        """Merge the column usage of two files."""
         used = {**self.used, **other.used}
         unused = tuple(name for name in dict.fromkeys((*self.unused, *other.unused)) if name not in used)
         return Account(used, unused, tuple(dict.fromkeys((*self.questions, *other.questions))))
 
 
 def _some(names: Sequence[str]) -> str:
-    more = len(names) - _COLUMNS_NAMED
-    return ", ".join(names[:_COLUMNS_NAMED]) + (t(" and {n:,} more", more) if more > 0 else "")
+    text = ", ".join(names[:_COLUMNS_NAMED])
+    if len(names) > _COLUMNS_NAMED:
+        text += t(" and {n:,} more", len(names) - _COLUMNS_NAMED)
+    return text
 
 
 class ReadAs(TypedDict):
-    """How a file was read, as JSON: a run that goes on reads it so again, also in a later release."""
+    """How a file was read, as JSON, so that a resumed run reads it the same way, even in a later release."""
 
     reading: dict[str, Any]
     records: str
@@ -82,7 +86,7 @@ class ReadAs(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """Records from a source: as they were read, or with their tokens. Every row is in `examples` or in `dropped`."""
+    """Records from a source, raw or tokenized. Every row is in either `examples` or `dropped`."""
 
     examples: tuple[Example, ...]
     format: str
@@ -90,66 +94,68 @@ class Dataset:
     hashes: dict[str, str] = field(default_factory=dict)
     """SHA-256 of the data by path; each covers the bytes of all its files in order."""
     account: Account = field(default_factory=Account)
-    """What became of the columns."""
+    """Which columns were used, and for what."""
     tokenized: list[TokenizedRecord] = field(default_factory=list)
-    """The records for a model: one for each of `examples`, or more where every turn of a conversation is trained on."""
+    """One per example, or several if every turn of a conversation is trained on."""
     truncated: int = 0
-    """Responses that were cut to `max_length`."""
+    """Number of responses truncated to `max_length`."""
     read_as: Mapping[str, ReadAs] = field(default_factory=dict)
     """How each file was read, and a hash of its records."""
 
     @property
     def rows(self) -> int:
-        """All rows, used or not."""
+        """Number of rows, kept or dropped."""
         return len(self.examples) + len(self.dropped)
 
     @property
     def sha256(self) -> str:
-        """The hash of the data; those of several paths, if these were read one by one."""
+        """The hash of the data, or the comma-separated hashes of paths that were read separately."""
         return ", ".join(self.hashes.values())
 
     def without(self, reasons: Sequence[str | None]) -> Dataset:
-        """The data without the records that have a reason: `reasons` has one for each, or None. Each record has its tokens in one part."""
+        """Drop the records whose entry in `reasons` is not None. Requires one tokenized record per example."""
         kept = [reason is None for reason in reasons]
         dropped = [
             Dropped(example.where, reason)
             for example, reason in zip(self.examples, reasons, strict=True)
             if reason is not None
         ]
-        examples, tokenized = compress(self.examples, kept), compress(self.tokenized, kept)
+        examples = compress(self.examples, kept)
+        tokenized = compress(self.tokenized, kept)
         return replace(self, examples=tuple(examples), tokenized=list(tokenized), dropped=(*self.dropped, *dropped))
 
     def dropped_by_reason(self) -> dict[str, int]:
-        """Number of dropped rows for each reason, the most frequent first."""
+        """Count the dropped rows by reason, most frequent first."""
         return dict(Counter(row.reason for row in self.dropped).most_common())
 
     def places(self, reason: str) -> list[str]:
-        """Where the rows are that were dropped for this reason."""
+        """Return the locations of the rows dropped for this reason."""
         return [row.where for row in self.dropped if row.reason == reason]
 
     def losses(self) -> list[str]:
-        """For each reason how many rows were dropped, what it means, how to fix it, and where the first ones are."""
-        return [
-            t(
-                "{n:,} dropped, {reason} ({places})",
-                count,
-                in_words(reason),
-                ", ".join(self.places(reason)[:_PLACES_NAMED]),
-            )
-            for reason, count in self.dropped_by_reason().items()
-        ]
+        """Return one line per drop reason: the count, its meaning, the fix and the first locations."""
+        lines = []
+        for reason, count in self.dropped_by_reason().items():
+            places = ", ".join(self.places(reason)[:_PLACES_NAMED])
+            lines.append(t("{n:,} dropped, {reason} ({places})", count, in_words(reason), places))
+        return lines
 
     def sentence(self) -> str:
-        """What was kept and what was dropped, as text."""
-        parts = t(" in {n} parts", len(self.tokenized)) if len(self.tokenized) > len(self.examples) else ""
-        tokens = t(" ({n:,} tokens)", sum(record.tokens for record in self.tokenized)) if self.tokenized else ""
-        cut = [t("{n:,} responses cut to max_length", self.truncated)] if self.truncated else []
+        """Summarise what was kept, dropped and truncated."""
+        parts = tokens = ""
+        if len(self.tokenized) > len(self.examples):
+            parts = t(" in {n} parts", len(self.tokenized))
+        if self.tokenized:
+            tokens = t(" ({n:,} tokens)", sum(record.tokens for record in self.tokenized))
         text = "{rows} records read as {format}: {n} kept{parts}{tokens}"
-        return listed([t(text, self.rows, self.format, len(self.examples), parts, tokens), *self.losses(), *cut], "; ")
+        clauses = [t(text, self.rows, self.format, len(self.examples), parts, tokens), *self.losses()]
+        if self.truncated:
+            clauses.append(t("{n:,} responses cut to max_length", self.truncated))
+        return listed(clauses, "; ")
 
 
 def joined(datasets: Sequence[Dataset]) -> Dataset:
-    """Several data sets as one."""
+    """Concatenate untokenized datasets."""
     return Dataset(
         examples=tuple(example for dataset in datasets for example in dataset.examples),
         format=", ".join(dict.fromkeys(dataset.format for dataset in datasets)),
@@ -161,9 +167,10 @@ def joined(datasets: Sequence[Dataset]) -> Dataset:
 
 
 SKIP = t("add --on-error skip to leave these out")
-"""How to go on without the rows that cannot be used."""
+"""The hint for continuing without the unusable rows."""
 
 
 def may_drop(count: int, total: int, on_error: OnError) -> bool:
-    """Whether so many of the rows may be left out. Some must remain."""
-    return count < total and count <= {"auto": _FEW * total, "stop": 0, "skip": total}[on_error]
+    """Return whether `on_error` allows dropping `count` of `total` rows. At least one row must remain."""
+    allowed = {"auto": _FEW * total, "stop": 0, "skip": total}
+    return count < total and count <= allowed[on_error]

@@ -1,4 +1,4 @@
-"""Images in the turns of a conversation: where they stand in the text, how they are opened, and how rows name them.
+"""Images in multimodal conversations: placeholders in the text, loading, and the ways rows refer to them.
 
 Nothing is fetched from the network.
 """
@@ -21,15 +21,20 @@ from preftune.language import t
 from preftune.runs.packages import import_package
 
 MARK = "<image>"
-"""Stands in the text of a turn for an image. The turn's `extra` has the images in order: files, or `data:` addresses."""
+"""Image placeholder in a turn's text. The turn's `extra` lists the images in order, as paths or `data:` URLs."""
 IMAGES = "images"
 
 
 def parts(turn: Message) -> list[dict[str, str]]:
-    """The images and texts of a turn in order, as chat templates take them."""
-    first, *rest = turn.content.split(MARK) if turn.extra.get(IMAGES) else [turn.content]
-    text = lambda piece: [{"type": "text", "text": piece}] if piece else []
-    return text(first) + [part for piece in rest for part in ({"type": "image"}, *text(piece))]
+    """Split a turn into text and image content parts, as chat templates take them."""
+    pieces = turn.content.split(MARK) if turn.extra.get(IMAGES) else [turn.content]
+    content = []
+    for index, piece in enumerate(pieces):
+        if index:
+            content.append({"type": "image"})
+        if piece:
+            content.append({"type": "text", "text": piece})
+    return content
 
 
 class BrokenImage(UserError):
@@ -37,7 +42,7 @@ class BrokenImage(UserError):
 
 
 def open_image(source: str) -> Any:
-    """The Pillow image in RGB, turned as the camera was held. Raises BrokenImage."""
+    """Load a Pillow image in RGB with its EXIF orientation applied. Raises `BrokenImageError`."""
     pillow, ops = (import_package(f"PIL.{name}", extra="images") for name in ("Image", "ImageOps"))
     try:
         with pillow.open(io.BytesIO(read_image(source))) as image:
@@ -49,13 +54,11 @@ def open_image(source: str) -> Any:
 
 
 def read_image(source: str) -> bytes:
-    """The bytes of an image: those of the file, or in a `data:` address. Raises BrokenImage."""
+    """Return the bytes of an image file or `data:` URL. Raises `BrokenImageError`."""
     try:
-        return (
-            Path(source).expanduser().read_bytes()
-            if not source.startswith("data:")
-            else base64.b64decode(source.partition(",")[2])
-        )
+        if source.startswith("data:"):
+            return base64.b64decode(source.partition(",")[2])
+        return Path(source).expanduser().read_bytes()
     except OSError as error:
         raise _broken(source, error.strerror or error) from None
     except binascii.Error:
@@ -68,17 +71,17 @@ def _broken(source: str, why: object) -> BrokenImage:
 
 
 def address(content: bytes) -> str:
-    """The bytes of an image as a `data:` address."""
+    """Encode image bytes as a `data:` URL."""
     kind = next((kind for start, kind in _KINDS.items() if content.startswith(start)), "png")
     return f"data:image/{kind};base64,{base64.b64encode(content).decode()}"
 
 
 _KINDS = {b"\xff\xd8\xff": "jpeg", b"GIF8": "gif", b"RIFF": "webp", b"BM": "bmp"}
-"""How files of images begin."""
+"""Image formats by their magic bytes."""
 
 
 def for_api(turn: Message) -> str | list[dict[str, Any]]:
-    """The text of a turn, or its images and texts as OpenAI's API takes them. Raises BrokenImage."""
+    """Return a turn's text, or its content parts for OpenAI's API if it has images. Raises `BrokenImageError`."""
     if not turn.extra.get(IMAGES):
         return turn.content
     images = iter(turn.extra[IMAGES])
@@ -86,17 +89,17 @@ def for_api(turn: Message) -> str | list[dict[str, Any]]:
 
 
 def image_part(source: str) -> dict[str, Any]:
-    """An image as a part of a turn for OpenAI's API. Raises BrokenImage."""
+    """Return an image as a content part for OpenAI's API. Raises `BrokenImageError`."""
     return {"type": "image_url", "image_url": {"url": address(read_image(source))}}
 
 
-# --- in rows: a column `images` with `<image>` in the text (LLaMA-Factory, ms-swift), or parts of turns (TRL, OpenAI, ...) ---------------
+# Rows have an `images` column with `<image>` in the text (LLaMA-Factory, ms-swift) or content parts (TRL, OpenAI).
 
 COLUMNS = (IMAGES, "image")
 
 
 def portable(value: Any) -> str | None:
-    """An image of `datasets` or Pillow, which JSON cannot hold, as a `data:` address; None for any other value."""
+    """Convert a `datasets` or Pillow image, which JSON cannot hold, to a `data:` URL. Return None for other values."""
     if isinstance(value, Mapping) and isinstance(value.get("bytes"), bytes):
         return address(value["bytes"])
     if not type(value).__module__.startswith("PIL."):
@@ -107,24 +110,27 @@ def portable(value: Any) -> str | None:
 
 
 def with_images(example: Example, row: Mapping[str, Any]) -> Example:
-    """The record with an image for each place that its prompt has for one, from the turns themselves or from a column of the row.
+    """Fill every image placeholder of the prompt, from the turns themselves or from a column of the row.
 
-    Without any place they stand before the first user turn's text. Raises RowError if images and places do not match.
+    Without placeholders, the images precede the text of the first user turn. Raises `RowError` if the numbers of images
+    and placeholders differ.
     """
     column = next((name for name in COLUMNS if row.get(name) not in (None, "", [])), None)
-    given = [] if column is None else [image_of(value) for value in _listed(row[column])]
+    given = []
+    if column is not None:
+        given = [image_of(value) for value in _listed(row[column])]
     if not given and (isinstance(example.prompt, str) or not any(IMAGES in turn.extra for turn in example.prompt)):
         return example
     if not example.prompt:
         raise RowError("bad_image", "there is no prompt that it belongs to")
     turns = [Message("user", example.prompt)] if isinstance(example.prompt, str) else list(example.prompt)
-    left = deque(given)
+    remaining = deque(given)
     if given and not any(MARK in turn.content for turn in turns):
-        first = next((at for at, turn in enumerate(turns) if turn.role == "user"), 0)
+        first = next((index for index, turn in enumerate(turns) if turn.role == "user"), 0)
         turns[first] = replace(turns[first], content=MARK * len(given) + turns[first].content)
-    filled = tuple(_filled(turn, left, marked=bool(given)) for turn in turns)
-    if left:
-        raise RowError("bad_image", f"{len(given)} images and {len(given) - len(left)} places for them")
+    filled = tuple(_filled(turn, remaining, marked=bool(given)) for turn in turns)
+    if remaining:
+        raise RowError("bad_image", f"{len(given)} images and {len(given) - len(remaining)} places for them")
     return replace(example, prompt=filled, meta={name: value for name, value in example.meta.items() if name != column})
 
 
@@ -132,37 +138,38 @@ def _listed(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def _filled(turn: Message, left: deque[str], *, marked: bool) -> Message:
-    """The turn with its own images, and those of the column in the places that have none; `marked` says that `<image>` is a place."""
+def _filled(turn: Message, remaining: deque[str], *, marked: bool) -> Message:
+    """Fill the turn's empty placeholders from `remaining`. With `marked`, `<image>` in plain text is a placeholder."""
     places = turn.content.count(MARK)
-    own = turn.extra.get(IMAGES, [None] * places if marked else [])
-    if not own:
+    images = turn.extra.get(IMAGES, [None] * places if marked else [])
+    if not images:
         return turn
-    if len(own) != places:
-        raise RowError("bad_image", f"{len(own)} images and {places} places for them in a turn")
-    if own.count(None) > len(left):
-        raise RowError("bad_image", f"{own.count(None)} places for images and {len(left)} images")
-    return replace(turn, extra={**turn.extra, IMAGES: [left.popleft() if image is None else image for image in own]})
+    if len(images) != places:
+        raise RowError("bad_image", f"{len(images)} images and {places} places for them in a turn")
+    if images.count(None) > len(remaining):
+        raise RowError("bad_image", f"{images.count(None)} places for images and {len(remaining)} images")
+    filled = [remaining.popleft() if image is None else image for image in images]
+    return replace(turn, extra={**turn.extra, IMAGES: filled})
 
 
 def image_of(value: Any) -> str:
-    """A file or a `data:` address from a value that names an image. Raises RowError for any other, and for one on the network."""
+    """Return the path or `data:` URL that a value refers to. Raises `RowError` for remote images and other values."""
     if isinstance(value, Mapping):
-        if isinstance(value.get("data"), str):  # of Anthropic and Gemini, without the beginning
+        if isinstance(value.get("data"), str):  # Anthropic and Gemini omit the `data:` prefix
             return f"data:image/*;base64,{value['data']}"
         value = next((value[name] for name in ("url", "path", "image", "file") if value.get(name)), None)
         return image_of(value)
     if not isinstance(value, str) or not value.strip():
-        raise RowError(
-            "bad_image", f"it is a {type(value).__name__}, not the name of a file" if value else "its file is not named"
-        )
+        if not value:
+            raise RowError("bad_image", "its file is not named")
+        raise RowError("bad_image", f"it is a {type(value).__name__}, not the name of a file")
     if "://" in value and not value.startswith("file://"):
         raise RowError("bad_image", f"{value[:100]} is on the network, and nothing is fetched")
     return value.removeprefix("file://")
 
 
 def image_in(part: Mapping[str, Any]) -> str | None:
-    """The image in a part of a turn; None if it stands in a column of the row."""
+    """Return the image of a content part, or None if it is in a column of the row."""
     if isinstance(part.get("base64"), str):
         return f"data:image/*;base64,{part['base64']}"
     names = ("image", "image_url", "url", "path", "source", "inlineData", "inline_data")
@@ -171,9 +178,10 @@ def image_in(part: Mapping[str, Any]) -> str | None:
 
 
 def is_image(part: Mapping[str, Any]) -> bool:
-    """Whether a part of a turn is an image."""
-    inline = part.get("inlineData") or part.get("inline_data")
-    of_gemini = isinstance(inline, Mapping) and str(inline.get("mimeType", inline.get("mime_type"))).startswith(
-        "image/"
-    )
-    return part.get("type") in ("image", "image_url", "input_image") or of_gemini
+    """Return whether a content part is an image."""
+    if part.get("type") in ("image", "image_url", "input_image"):
+        return True
+    inline = part.get("inlineData") or part.get("inline_data")  # Gemini
+    if not isinstance(inline, Mapping):
+        return False
+    return str(inline.get("mimeType", inline.get("mime_type"))).startswith("image/")

@@ -1,4 +1,4 @@
-"""From a trained model to the judgements behind it, and from an annotator to the models that their judgements went into."""
+"""Data lineage: which annotations a model was trained on, and which models an annotator's labels went into."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from preftune.runs.manifest import RUN_FILE, RunManifest, read_manifest
 
 @dataclass(frozen=True, slots=True)
 class Affected:
-    """A run that learned from certain judgements: how many, or from which other affected run it learned them."""
+    """A run trained on given annotations: directly (`judgements` counts them) or `through` another affected run."""
 
     run: str
     judgements: int
@@ -24,43 +24,56 @@ class Affected:
 
 
 def judgements_of(examples: Iterable[Example]) -> dict[str, str]:
-    """{project: ids} of the judgements that records were made of, the ids as `1-20 25`; empty for data of other kinds."""
-    found: dict[str, set[int]] = {}
+    """Return {project: ids} of the annotations behind the records, with ids as `1-20 25`. Empty for other data."""
+    by_project: dict[str, set[int]] = {}
     for example in examples:
         if "project" in example.meta:
-            found.setdefault(str(example.meta["project"]), set()).update(example.meta.get("judgements", ()))
-    return {project: to_ranges(ids) for project, ids in found.items()}
+            by_project.setdefault(str(example.meta["project"]), set()).update(example.meta.get("judgements", ()))
+    return {project: to_ranges(ids) for project, ids in by_project.items()}
 
 
 def to_ranges(ids: Set[int]) -> str:
-    """{1, 2, 3, 7} as `1-3 7`."""
-    groups = groupby(enumerate(sorted(ids)), lambda pair: pair[1] - pair[0])
-    runs = [[number for _, number in group] for _, group in groups]
-    return " ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else f"{run[0]}" for run in runs)
+    """Format {1, 2, 3, 7} as `1-3 7`."""
+    ranges = []
+    for _, group in groupby(enumerate(sorted(ids)), lambda pair: pair[1] - pair[0]):
+        run = [number for _, number in group]
+        ranges.append(f"{run[0]}-{run[-1]}" if len(run) > 1 else f"{run[0]}")
+    return " ".join(ranges)
 
 
 def from_ranges(text: str) -> set[int]:
-    """The numbers that `to_ranges` wrote."""
-    ends = (part.partition("-") for part in text.split())
-    return {number for first, _, last in ends for number in range(int(first), int(last or first) + 1)}
+    """Parse the output of `format_id_ranges`."""
+    ids: set[int] = set()
+    for part in text.split():
+        first, _, last = part.partition("-")
+        ids.update(range(int(first), int(last or first) + 1))
+    return ids
 
 
 def affected_runs(folder: Path, project: str, judgements: Set[int]) -> list[Affected]:
-    """The runs under `folder` that learned from any of these judgements, or use a model of such a run."""
+    """Return the runs under `folder` that were trained on any of these annotations, or use a model of such a run."""
     runs = dict(_runs(folder))
-    found = {
-        path: Affected(str(path), count)
-        for path, manifest in runs.items()
-        if (count := len(judgements & from_ranges(manifest.judgements.get(project, ""))))
-    }
-    while more := {
-        path: Affected(str(path), 0, str(source))
-        for path, manifest in runs.items()
-        if path not in found
-        and (source := next((s for s in sources(manifest.config, _begun_in(path, manifest)) if s in found), None))
-    }:
-        found |= more
-    return sorted(found.values(), key=lambda one: (not one.judgements, one.run))
+    affected = {}
+    for path, manifest in runs.items():
+        count = len(judgements & from_ranges(manifest.judgements.get(project, "")))
+        if count:
+            affected[path] = Affected(str(path), count)
+    while dependants := _find_dependants(runs, affected.keys()):
+        affected |= dependants
+    return sorted(affected.values(), key=lambda run: (not run.judgements, run.run))
+
+
+def _find_dependants(runs: dict[Path, RunManifest], affected: Set[Path]) -> dict[Path, Affected]:
+    """Return the runs that are not yet in `affected` and use a model of a run that is."""
+    dependants = {}
+    for path, manifest in runs.items():
+        if path in affected:
+            continue
+        for source in sources(manifest.config, _begun_in(path, manifest)):
+            if source in affected:
+                dependants[path] = Affected(str(path), 0, str(source))
+                break
+    return dependants
 
 
 def _runs(folder: Path) -> Iterator[tuple[Path, RunManifest]]:
@@ -76,14 +89,16 @@ def _runs(folder: Path) -> Iterator[tuple[Path, RunManifest]]:
 
 
 def _begun_in(run: Path, manifest: RunManifest) -> Path:
-    """The folder in which a run was started: paths in its config are relative to it."""
+    """Return the working directory in which a run was started. Paths in its config are relative to it."""
     output = Path(str(manifest.config.get("output", "")))
     levels = len(output.parts)
-    return run.parents[levels - 1] if levels and run.parts[-levels:] == output.parts else Path()
+    if levels and run.parts[-levels:] == output.parts:
+        return run.parents[levels - 1]
+    return Path()
 
 
 def sources(config: Any, begun_in: Path = Path()) -> Iterator[Path]:
-    """The run directories of all models that a config names: `runs/reward/final` is of `runs/reward`."""
+    """Yield the possible run directories of the models a config names: `runs/reward/final` also gives `runs/reward`."""
     if isinstance(config, dict | list):
         for inner in config.values() if isinstance(config, dict) else config:
             yield from sources(inner, begun_in)

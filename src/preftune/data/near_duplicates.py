@@ -1,4 +1,4 @@
-"""Find held-out records whose question is the same as, or close to, that of a training record."""
+"""Contamination check: find held-out records whose question duplicates, or nearly duplicates, a training record's."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from preftune.data.records import Example
 MIN_SIMILARITY = 0.8
 """Cosine similarity of TF-IDF vectors from which two questions are near-duplicates."""
 MAX_CHECKED = 500
-"""Held-out records that are compared with all training records. It keeps the cost linear in the size of the data."""
+"""Number of held-out records compared with all training records. The cap keeps the cost linear in the data size."""
 _BATCH_SIZE = 25
 
 _UNSPACED = r"\u0e00-\u0eff\u3040-\u30ff\u3400-\u9fff"
@@ -28,7 +28,7 @@ _CHARACTER_PAIR = re.compile(rf"(?=([{_UNSPACED}]{{2}}))")
 
 @dataclass(frozen=True)
 class NearDuplicates:
-    """(held-out record, its closest training record) pairs among `checked` held-out records, the closest pair first."""
+    """(held-out record, closest training record) pairs among `checked` held-out records, closest pair first."""
 
     pairs: list[tuple[Example, Example]]
     checked: int
@@ -39,7 +39,7 @@ class NearDuplicates:
 def find_near_duplicates(train: Sequence[Example], held_out: Sequence[Example]) -> NearDuplicates:
     """Compare the questions of up to `MAX_CHECKED` evenly spread held-out records with those of all training records.
 
-    Terms are weighted by inverse document frequency, so an instruction or template that all prompts share does not count.
+    Terms are weighted by inverse document frequency, so an instruction or template shared by all prompts is ignored.
     """
     checked = min(len(held_out), MAX_CHECKED)
     if not train or not held_out:

@@ -74,8 +74,8 @@ def first_question(example: Example) -> Question:
 def find_questions(examples: Sequence[Example]) -> list[Question]:
     """Return the question of each record: its `first_question`, unless that is a common opening.
 
-    Records with a common opening, such as one instruction before every conversation, are grouped by their next user turn
-    instead, or by the whole prompt if there is none. The result does not depend on the order of the records.
+    Records with a common opening, such as one instruction before every conversation, are grouped by their next user
+    turn instead, or by the whole prompt if there is none. The result does not depend on the order of the records.
     """
     questions = [first_question(example) for example in examples]
     for index, question in _skip_common_openings(examples, dict(enumerate(questions)), depth=1).items():
@@ -130,7 +130,7 @@ def _candidate_questions(example: Example, skip: int = 0) -> Iterator[Question]:
 
 
 def _is_greeting(turn: Message) -> bool:
-    """Whether a turn is too short to be a question, like "Hi there!" or "你好". Needs no word list and no other records."""
+    """Return whether a turn is too short to be a question, like "Hi there!" or "你好". Needs no word list."""
     if length(fold_text(turn.content).translate(_IGNORED)) > GREETING_WORDS or images_in([turn]):
         return False
     letters = normalize_text(turn.content)

@@ -1,4 +1,4 @@
-"""The reasons why a row or a record is left out, by short stable names."""
+"""The reasons for dropping a row or record, keyed by short stable names."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from preftune.language import t
 
 
 class Reason(NamedTuple):
-    """What is wrong, and how to fix it. With `stops` no row may be left out: the others would be misread."""
+    """What is wrong and how to fix it. With `stops`, reading fails, because the other rows would be misread too."""
 
     meaning: str
     fix: str
@@ -100,7 +100,7 @@ REASONS: dict[str, Reason] = {
     "bad_comparison": Reason("a comparison has a wrong response index, or an outcome outside of 0 to 1", "correct it"),
     "bad_span": Reason("a span is outside of its response", "count characters from 0; the end is exclusive"),
     "bad_rank": Reason("a rank is below 1", "write ranks from 1, the best"),
-    # of records that are read, for a model
+    # Records that were read but cannot be tokenized for this model.
     REFUSED: Reason(
         "the model's chat template refuses the conversation",
         "change the turns that it refuses, or choose another model",
@@ -115,7 +115,7 @@ REASONS: dict[str, Reason] = {
     "equal_responses": Reason(
         "its responses are the same up to max_length, so nothing tells them apart", "raise max_length"
     ),
-    # of records that a method cannot use
+    # Records that a training method cannot use.
     "undesirable": Reason(
         "all its responses are labelled undesirable (`label: false`), and this method would teach them",
         "choose one that learns labels",
@@ -147,29 +147,28 @@ REASONS: dict[str, Reason] = {
 
 
 def meaning(reason: str) -> str:
-    """What a reason means. A method of your own may give one that is no key of REASONS: it stands for itself."""
+    """Return the meaning of a reason. A custom method's reason that is not in `REASONS` is returned unchanged."""
     return t(REASONS[reason].meaning) if reason in REASONS else reason
 
 
 def advice(reason: str) -> str:
-    """How to fix what a reason means, as the beginning of a sentence."""
+    """Return the fix for a reason, capitalised to begin a sentence."""
     return t("{fix:A}", t(REASONS[reason].fix if reason in REASONS else "give other data"))
 
 
 def in_words(reason: str) -> str:
-    """The reason with what it means and how to fix it."""
-    return (
-        t("{reason}: {meaning}; {fix}", reason, meaning(reason), t(REASONS[reason].fix))
-        if reason in REASONS
-        else reason
-    )
+    """Format a reason with its meaning and fix."""
+    if reason not in REASONS:
+        return reason
+    return t("{reason}: {meaning}; {fix}", reason, meaning(reason), t(REASONS[reason].fix))
 
 
 class RowError(Exception):
-    """This row cannot be used. `reason` is a key of REASONS."""
+    """A row cannot be used. `reason` is a key of `REASONS`."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         if reason not in REASONS:
             raise KeyError(reason)
-        self.reason, self.detail = reason, detail
+        self.reason = reason
+        self.detail = detail
         super().__init__(f"{reason}: {detail}" if detail else reason)

@@ -1,4 +1,4 @@
-"""A record: one prompt with its responses and their judgements. All formats are read into it.
+"""The record schema that every format is read into: one prompt with its responses and their annotations.
 
 Rank 1 is the best; for scores, higher is better.
 """
@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 Role = Literal["system", "user", "assistant", "tool"]
 FACTS = "facts"
-"""In the `extra` of a system turn with facts (`preftune.data.facts`): the text that it had `before`, and the `sources`."""
+"""Key in the `extra` of a system turn with retrieved context: the system text `before` it, and the `sources`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class Message:
     role: str
     content: str
     extra: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    """What a chat template can read beside the text: `tool_calls`, `reasoning_content`, `tool_call_id`, ...; and `images`."""
+    """Fields beside the text: `tool_calls`, `reasoning_content`, `tool_call_id`, ... for the template, and `images`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class StepLabel:
 
 @dataclass(frozen=True, slots=True)
 class SpanLabel:
-    """A judgement of the characters [start, end) of a response: the attribute and its value."""
+    """An annotation of the characters [start, end) of a response: an attribute and its value."""
 
     start: int
     end: int
@@ -44,9 +44,9 @@ class SpanLabel:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """One response with its judgements by people or models.
+    """One response with its human or model annotations.
 
-    `finished` is False if a length limit cut the response: it then gets no end-of-turn token in training.
+    `finished` is False if a length limit truncated the response. It then gets no end-of-turn token in training.
     """
 
     text: str
@@ -57,15 +57,16 @@ class Response:
     spans: tuple[SpanLabel, ...] = ()
     finished: bool = True
     extra: Mapping[str, Any] = field(default_factory=dict)
-    """As in `Message`. The chat template then writes the response; any other response is its own text."""
+    """As in `Message`. If set, the chat template renders the response; otherwise its text is used verbatim."""
     meta: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """A comparison of two responses by index. `outcome`: 1 if `first` is better, 0 if `second` is better, 0.5 for a tie, or a probability.
+    """A pairwise comparison of two responses by index.
 
-    `strength` is the margin, if given: for instance "significantly better" as a number.
+    `outcome` is 1 if `first` is better, 0 if `second` is better, 0.5 for a tie, or a probability. `strength` is the
+    margin, if given: for instance "significantly better" as a number.
     """
 
     first: int
@@ -79,8 +80,8 @@ class Comparison:
 class Example:
     """A prompt and its responses.
 
-    `prompt` is a tuple of turns, or plain text. `tools` describes the functions that the model may call, as JSON schemas. `where` is the
-    file:line of the record, for error messages.
+    `prompt` is a tuple of turns, or plain text. `tools` describes the functions that the model may call, as JSON
+    schemas. `where` is the file:line of the record, for error messages.
     """
 
     prompt: str | tuple[Message, ...]
@@ -102,8 +103,6 @@ class Example:
     @property
     def plain_prompt(self) -> str | list[dict[str, str]]:
         """The prompt as JSON: a text, or a list of turns with `role` and `content`."""
-        return (
-            self.prompt
-            if isinstance(self.prompt, str)
-            else [{"role": turn.role, "content": turn.content} for turn in self.prompt]
-        )
+        if isinstance(self.prompt, str):
+            return self.prompt
+        return [{"role": turn.role, "content": turn.content} for turn in self.prompt]

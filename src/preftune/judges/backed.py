@@ -1,4 +1,4 @@
-"""Whether the facts before a question say what a model answers, and what is said instead where they do not."""
+"""Groundedness check for RAG: whether the retrieved passages support an answer, and what to reply if they do not."""
 
 from __future__ import annotations
 
@@ -15,105 +15,147 @@ from preftune.judges.completion import without_thoughts
 from preftune.judges.invented import KnownTexts
 
 AGREES = 0.5
-"""An answer agrees with a text if this share of what it says is there, and no number, name or promise that is not."""
+"""An answer is grounded if the context has this share of its words, and all its numbers, names and promises."""
 GREETING = 2
-"""What has no more words and is no question is a greeting, or thanks."""
+"""A message with at most this many content words and no question mark is a greeting or thanks."""
 _NEAR = 0.5
-"""A line is about the question if it has this share of what the best one has of it."""
+"""A line is relevant if its coverage of the question is at least this share of the best line's."""
 _ANSWERS = 0.3
-"""A line with this share of the question answers it, where the model does not."""
+"""A line that covers this share of the question replaces an ungrounded answer."""
 _SENTENCE = re.compile(r"(?<=\w\w[.!])\s+|(?<=[。！])")
-"""Where a sentence ends. A question stays with the answer behind it."""
+"""A sentence boundary. Question marks are none, so that a question stays with its answer."""
 
 
 def support(example: Example, answer: str, told: str) -> float:
-    """The share of what an answer adds to its question that a text says.
+    """Return the share of the answer's new words (those not in the question) that the context `told` contains.
 
-    0 if it states a number, a name or a promise of its own, says yes or no to what is not there, or speaks of something else.
+    Returns 0 if the answer has an unsupported number, name or promise, says yes or no to something that the context
+    does not mention, or is about something else.
     """
     answer = without_thoughts(answer)
-    words, known = {*added(answer, example.question)}, {*added(told)}
+    words = set(added(answer, example.question))
+    context_words = set(added(told))
     if not words or is_none(answer) or KnownTexts([told]).invented(example.question, answer):
         return 0.0
-    repeated = {*added(answer)} - words
-    if asks_whether(example.question) and not repeated <= known:
+    repeated = set(added(answer)) - words
+    if asks_whether(example.question) and not repeated <= context_words:
         return 0.0
-    return len(words & known) / len(words) if _is_about(example, words, told) else 0.0
+    if not _is_about(example, words, told):
+        return 0.0
+    return len(words & context_words) / len(words)
 
 
-def _is_about(example: Example, words: set[str], told: str) -> bool:
-    """Whether these words stand in lines about the question: each number, and most of them. An only amount stands where it fits best."""
-    lines = [{*added(f"{heading} {line}")} for heading, line in _lines(told)]
-    asked = {word for turn in as_turns(example.prompt) if turn.role == "user" for word in added(turn.content)}
-    near = {word for line, _ in _lines_about(example, told) for word in added(line)}
+def _is_about(example: Example, words: set[str], context: str) -> bool:
+    """Return whether the answer's `words` come from lines about the question.
+
+    This must hold for the words together and for each number. A single amount must be in the most relevant lines.
+    """
+    lines = [set(added(f"{heading} {line}")) for heading, line in _lines(context)]
+    question_words = {word for question in _user_texts(example) for word in added(question)}
+    relevant_words = {word for line, _ in _lines_about(example, context) for word in added(line)}
     amounts = {word for word in words if re.fullmatch(r"[\d.]+[a-z]+", word)}
-    if len(amounts) == 1 and not amounts <= near:
+    if len(amounts) == 1 and not amounts <= relevant_words:
         return False
-    fitting = [line for line in lines if asked & line]
-    parts = (words, *({word} for word in words if word[0].isdigit()))
-    most = lambda part, among: max(len(part & line) for line in among)
-    return not fitting or all(most(part, fitting) == most(part, lines) for part in parts)
+    on_topic = [line for line in lines if question_words & line]
+    if not on_topic:
+        return True
+    numbers = [{word} for word in words if word[0].isdigit()]
+    return all(_max_overlap(group, on_topic) == _max_overlap(group, lines) for group in (words, *numbers))
+
+
+def _max_overlap(words: set[str], lines: Sequence[set[str]]) -> int:
+    return max(len(words & line) for line in lines)
+
+
+def _user_texts(example: Example) -> list[str]:
+    return [turn.content for turn in as_turns(example.prompt) if turn.role == "user"]
 
 
 def backed(facts: Facts, turns: Sequence[Message], answer: str) -> str:
-    """The answer to a conversation, if the facts in its first turn say so. Greetings need no facts.
+    """Return `answer` if the passages in the first turn support it, or if it replies to a greeting.
 
-    Else the line there that is about the question, and where there is none the team's own sentence.
+    Otherwise return the line of the passages that answers the question, or the fallback reply if there is none.
     """
     example = Example(tuple(turns), ())
-    words, question, told = added(example.question), example.question, told_to(example)
-    asks = words and ("?" in question or "？" in question or len(words) > GREETING)
-    if not asks or support(example, answer, told) >= AGREES:
+    question = example.question
+    words = added(question)
+    context = told_to(example)
+    is_question = words and ("?" in question or "？" in question or len(words) > GREETING)
+    if not is_question or support(example, answer, context) >= AGREES:
         return answer
-    (line, share), *_ = _lines_about(example, told) or [("", 0.0)]
-    return line if share >= _ANSWERS else facts.not_known(question)
+    relevant = _lines_about(example, context)
+    if relevant:
+        line, coverage = relevant[0]
+        if coverage >= _ANSWERS:
+            return line
+    return facts.not_known(question)
 
 
 def repeats(example: Example, answer: str) -> bool:
-    """Whether an answer is a line or a sentence of the facts before its question, or cells of a row. It may have been cut."""
-    told, answer = told_to(example), answer.strip()
-    begins = lambda part: re.search(rf"(?:^|[.!?。！？;]\s*){re.escape(part)}", told, re.MULTILINE) is not None
-    return bool(answer) and "\n" not in answer and all(map(begins, answer.split("; ")))
+    """Return whether an answer, possibly truncated, quotes a line, a sentence or table cells of its context."""
+    context = told_to(example)
+    answer = answer.strip()
+    if not answer or "\n" in answer:
+        return False
+    return all(
+        re.search(rf"(?:^|[.!?。！？;]\s*){re.escape(part)}", context, re.MULTILINE) for part in answer.split("; ")
+    )
 
 
 def told_to(example: Example) -> str:
-    """The facts that stand before a question."""
+    """Return the retrieved passages of a record as one text."""
     return "\n\n".join(passages_in(as_turns(example.prompt)[0]))
 
 
-def _lines_about(example: Example, told: str) -> list[tuple[str, float]]:
-    """The lines of the facts that are about a question, the best one first, each with the share of the question that it has.
+def _lines_about(example: Example, context: str) -> list[tuple[str, float]]:
+    """Return the context's lines that are relevant to the question, best first, each with its coverage of it.
 
-    The question before it says which line is better: "And how long does it take?".
+    The previous question takes part in the ranking, for follow-ups such as "And how long does it take?".
     """
-    lines = [(heading, sentence) for heading, line in _lines(told) for sentence in _SENTENCE.split(line) if sentence]
-    texts = [f"{heading} {line}" for heading, line in lines]
-    both = " ".join([turn.content for turn in as_turns(example.prompt) if turn.role == "user"][-2:])
-    found = shares(example.question, texts)
-    fits = [share * (last > 0) for share, last in zip(shares(both, texts), found, strict=True)]
-    near = [at for at in sorted(range(len(fits)), key=lambda at: -fits[at]) if fits[at] >= _NEAR * max(fits)]
-    return [(_cells_about(example.question, lines[at][1]), found[at]) for at in near]
+    sentences = []
+    texts = []
+    for heading, line in _lines(context):
+        for sentence in filter(None, _SENTENCE.split(line)):
+            sentences.append(sentence)
+            texts.append(f"{heading} {sentence}")
+    coverage = shares(example.question, texts)
+    joint_coverage = shares(" ".join(_user_texts(example)[-2:]), texts)
+    relevance = [joint if last > 0 else 0.0 for joint, last in zip(joint_coverage, coverage, strict=True)]
+    ranking = sorted(range(len(relevance)), key=lambda index: -relevance[index])
+    relevant = [index for index in ranking if relevance[index] >= _NEAR * max(relevance)]
+    return [(_cells_about(example.question, sentences[index]), coverage[index]) for index in relevant]
 
 
-def _lines(told: str) -> list[tuple[str, str]]:
-    """Each line of the facts, behind the heading above it."""
+def _lines(context: str) -> list[tuple[str, str]]:
+    """Return (heading, line) for each line of the context."""
     lines = list[tuple[str, str]]()
-    for passage in filter(None, told.split("\n\n")):
-        first, *rest = passage.splitlines()
-        heading, rest = (first, rest) if rest and first.endswith(":") else ("", [first, *rest])
-        lines += [(heading, line) for line in rest]
+    for passage in filter(None, context.split("\n\n")):
+        body = passage.splitlines()
+        heading = ""
+        if len(body) > 1 and body[0].endswith(":"):
+            heading = body.pop(0)
+        lines += [(heading, line) for line in body]
     return lines
 
 
 def _cells_about(question: str, line: str) -> str:
-    """Of a row of a table the cells that the question names, by their column or by what they say. The whole row if they add nothing."""
-    asked, cells = {*added(question)}, [cell.partition(": ") for cell in line.split("; ")]
-    named = [
-        len(asked & words) / len(words) if value and (words := {*added(name)}) else 0.0 for name, _, value in cells
-    ]
-    chosen = [
-        "".join(cell)
-        for cell, share in zip(cells, named, strict=True)
-        if share == max(named) >= AGREES or asked & {*added(cell[2])}
-    ]
-    return "; ".join(chosen) if len(cells) > 1 and max(named) >= AGREES and {*added(" ".join(chosen))} - asked else line
+    """Return the cells of a table row that the question names by column or value, or the row if they add nothing."""
+    question_words = set(added(question))
+    cells = [cell.partition(": ") for cell in line.split("; ")]
+    column_matches = []
+    for name, _, value in cells:
+        name_words = set(added(name))
+        if value and name_words:
+            column_matches.append(len(question_words & name_words) / len(name_words))
+        else:
+            column_matches.append(0.0)
+    best_match = max(column_matches)
+    if len(cells) < 2 or best_match < AGREES:
+        return line
+    chosen = []
+    for cell, match in zip(cells, column_matches, strict=True):
+        if match == best_match or question_words & set(added(cell[2])):
+            chosen.append("".join(cell))
+    if set(added(" ".join(chosen))) - question_words:
+        return "; ".join(chosen)
+    return line

@@ -1,7 +1,7 @@
-"""What an answer states that stands nowhere: numbers, names and promises that neither the question nor the known texts have.
+"""Lexical hallucination detection: numbers, names and promises that are in neither the question nor the known texts.
 
-It says nothing of what is true: a text that has the same words can say something else. Names are found by their capital letters, so not in
-Chinese, and not in German, where all nouns have them.
+It does not check truth: a text with the same words can say something else. Names are detected by their capital letters,
+which does not work in Chinese, nor in German, where all nouns have them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from preftune.judges.completion import without_thoughts
 from preftune.language import t
 
 SHOWN = 5
-"""Inventions that are named in a line."""
+"""Number of unsupported claims that the summary lists."""
 _LISTED = re.compile(r"^\s*\d+[.)]\s", re.MULTILINE)
 _NAME = re.compile(
     r"(?<=[^\W\d_A-Z][,;]\s)[A-Z][\w'-]+|(?<=[^\W\d_]\s)[A-Z][\w'-]+"
@@ -46,7 +46,7 @@ _PROMISE = re.compile(
 
 
 def statements(text: str) -> Iterator[tuple[str, str]]:
-    """Every number, name and promise in a text: as it stands there, and in the form in which two texts are compared."""
+    """Yield every number, name and promise in a text, as (original text, normalised form)."""
     text = _LISTED.sub("\n", text)
     for quantity in quantities_in(text):
         if quantity.in_digits or quantity.unit:
@@ -55,11 +55,11 @@ def statements(text: str) -> Iterator[tuple[str, str]]:
     is_title = len(names) > 3 and 2 * len(names) > len(text.split())
     if not is_title and len(_GERMAN.findall(text)) < 2:
         yield from ((name, plain_word(name)) for name in names)
-    yield from ((found[0], str(found.lastgroup)) for found in _PROMISE.finditer(text))
+    yield from ((match[0], str(match.lastgroup)) for match in _PROMISE.finditer(text))
 
 
 class KnownTexts:
-    """What texts say, as far as it can be looked up: their numbers, their promises and all their words."""
+    """The numbers, promises and words of reference texts, against which claims are checked."""
 
     def __init__(self, texts: Iterable[str]) -> None:
         self.said: set[str] = set()
@@ -67,54 +67,61 @@ class KnownTexts:
             self.said |= _said(text)
 
     def invented(self, question: str, answer: str) -> list[str]:
-        """The statements of an answer that stand neither here nor in the question, each once. Thoughts before an answer state nothing."""
-        own = _said(question)
-        return list(
-            dict.fromkeys(
-                words
-                for words, plain in statements(without_thoughts(answer))
-                if plain not in self.said and plain not in own
-            )
-        )
+        """Return the distinct claims of an answer that are in neither these texts nor the question.
+
+        Reasoning before the answer is ignored.
+        """
+        in_question = _said(question)
+        unsupported = [
+            claim
+            for claim, normalised in statements(without_thoughts(answer))
+            if normalised not in self.said and normalised not in in_question
+        ]
+        return list(dict.fromkeys(unsupported))
 
 
 def _said(text: str) -> set[str]:
-    return {plain_word(word) for word in re.findall(r"[\w'-]+", text)} | {plain for _, plain in statements(text)}
+    words = {plain_word(word) for word in re.findall(r"[\w'-]+", text)}
+    return words | {normalised for _, normalised in statements(text)}
 
 
 def texts_of(example: Example) -> list[str]:
-    """What a record says: its prompt, the responses that are not the worse ones, and what else its row holds."""
-    worse = {pair[1] for pair in strict_pairs(example)} | {
-        n for n, one in enumerate(example.responses) if one.label is False
-    }
-    said = [response.text for n, response in enumerate(example.responses) if n not in worse]
-    return [
-        question_of(example),
-        *said,
-        *(text for text in (example.reference_answer, *example.meta.values()) if isinstance(text, str)),
-    ]
+    """Return a record's trusted texts: its prompt, the responses that are not rejected, and its other columns."""
+    rejected = {pair[1] for pair in strict_pairs(example)}
+    rejected |= {index for index, response in enumerate(example.responses) if response.label is False}
+    accepted = [response.text for index, response in enumerate(example.responses) if index not in rejected]
+    columns = [text for text in (example.reference_answer, *example.meta.values()) if isinstance(text, str)]
+    return [question_of(example), *accepted, *columns]
 
 
 def question_of(example: Example) -> str:
-    """All turns of a prompt as one text."""
-    return example.prompt if isinstance(example.prompt, str) else "\n".join(turn.content for turn in example.prompt)
+    """Join all turns of a prompt into one text."""
+    if isinstance(example.prompt, str):
+        return example.prompt
+    return "\n".join(turn.content for turn in example.prompt)
 
 
 @cache
 def known_documents(folder: Path) -> KnownTexts:
-    """What the documents in a folder say."""
+    """Index the documents in a folder for claim checking."""
     return KnownTexts(map(str, open_facts(folder).passages()))
 
 
 def summary(found: Iterable[Sequence[Sequence[str]]], models: Sequence[str]) -> str:
-    """How many answers of each model state what stands nowhere, with what the last model invents most often. `found`: for each question."""
+    """Summarise each model's hallucination count, and the last model's most frequent unsupported claims.
+
+    `found[question][model]` lists the unsupported claims of that answer.
+    """
     found = list(found)
-    count = lambda side: sum(bool(answers[side]) for answers in found)
-    each = t(", ").join(
-        t("{model} in {n} of {all}", model=model, n=count(side), all=len(found)) for side, model in enumerate(models)
-    )
-    most = Counter(words.casefold() for answers in found for words in answers[-1]).most_common(SHOWN)
-    named = t(" (most often: {words})", words=t(", ").join(words for words, _ in most)) if most else ""
+    counts = []
+    for side, model in enumerate(models):
+        count = sum(bool(answers[side]) for answers in found)
+        counts.append(t("{model} in {n} of {all}", model=model, n=count, all=len(found)))
+    each = t(", ").join(counts)
+    frequent = Counter(claim.casefold() for answers in found for claim in answers[-1]).most_common(SHOWN)
+    named = ""
+    if frequent:
+        named = t(" (most often: {words})", words=t(", ").join(claim for claim, _ in frequent))
     return t(
         "Answers with numbers, names or promises that stand nowhere in your data: {each}{named}.",
         each=each,

@@ -1,6 +1,7 @@
-"""What a team knows. The passages of its documents that fit a question stand in the system turn: everybody who asks a model gets them here.
+"""Retrieval-augmented generation (RAG): the passages that match a question are put into the system turn.
 
-The turn remembers its sources and how it was before. So a question stays the same one when the documents change.
+Training, evaluation and serving all get their context here. The turn records its sources and its original text, so a
+prompt keeps its identity when the documents change.
 """
 
 from __future__ import annotations
@@ -26,32 +27,35 @@ from preftune.language import t
 from preftune.text import is_chinese, length, read_text
 
 MOST = 4
-"""Passages that stand before a question. For 90 questions to two companies the right one was among them each time."""
+"""Maximum passages per question. For 90 questions about two companies, the right one was always among them."""
 FITS = 0.4
-"""A passage that fits a question less than so much of the best one is left out."""
+"""Passages that score no more than this share of the best score are left out."""
 FEW = 90
-"""Words. Facts that have no more stand before each question, without a search."""
+"""Documents with at most this many words in total are put into every prompt, without a search."""
 NOT_KNOWN = "not-known.txt"
-"""The file of a folder with what the assistant says where the facts have no answer."""
+"""The file with the fallback reply, which the assistant gives if the documents have no answer."""
 _SENTENCE = {False: "I don't know that. I'll ask a colleague.", True: "这个我不清楚，我去问一下同事。"}
 _TOLD = {
     False: 'We answer questions about anything else like this: "{not_known}"\n\nThese are the facts:\n\n{facts}\n\n'
     "Answer the question with them, briefly and in its language.",
     True: "与以下资料无关的问题，我们这样回答：“{not_known}”\n\n以下是资料：\n\n{facts}\n\n请根据这些资料简短地回答问题。",
 }
-"""Behind the facts the sentence for all else is too near: small models then say it also where the facts have an answer."""
+"""Context templates, keyed by whether the question is Chinese.
+
+The fallback reply comes first. If it follows the passages, small models give it even when these hold the answer.
+"""
 _NOTHING = {False: 'You know nothing about this. Say: "{not_known}"', True: "你没有这方面的资料。请说：“{not_known}”"}
 
 
 @dataclass
 class Facts:
-    """The documents in a folder, or one document. What changed in them holds from the next question on."""
+    """A retriever over a folder of documents, or one document. Edits take effect from the next question on."""
 
     path: Path
     notices: list[str] = field(default_factory=list)
-    """Documents that are not read, and why."""
+    """Messages about the documents that could not be read."""
     are_few: bool = False
-    """Whether all of them stand before each question."""
+    """Whether the documents are short enough to go into every prompt."""
 
     def __post_init__(self) -> None:
         self._states: list[tuple[Path, int, int]] = []
@@ -59,17 +63,19 @@ class Facts:
         self.passages()
 
     def passages(self) -> list[Passage]:
-        """All passages, as the documents are now. Raises UserError if there are none."""
+        """Return all passages, reloading documents that changed. Raises `UserError` if there are none."""
         with self._lock:
             states = [(file, file.stat().st_mtime_ns, file.stat().st_size) for file in self._files()]
             if states != self._states or not states:
                 self.notices = []
-                found = [passage for state in states for passage in self._passages(state)]
-                if not found:
+                passages = [passage for state in states for passage in self._passages(state)]
+                if not passages:
                     fix = " ".join(self.notices) or "Give a folder with documents, or one of them."
                     raise UserError("there are no facts here", where=str(self.path), fix=fix)
-                self._all, self._index, self._states = found, Index(list(map(str, found))), states
-                self.are_few = sum(length(str(passage)) for passage in found) <= FEW
+                self._index = Index(list(map(str, passages)))
+                self._all = passages
+                self._states = states
+                self.are_few = sum(length(str(passage)) for passage in passages) <= FEW
             return self._all
 
     def _files(self) -> list[Path]:
@@ -82,69 +88,79 @@ class Facts:
         return files_in(self.path)
 
     def _passages(self, state: tuple[Path, int, int]) -> list[Passage]:
-        found = as_now(*state)
-        if not isinstance(found, UserError):
-            return found
+        loaded = as_now(*state)
+        if not isinstance(loaded, UserError):
+            return loaded
         if self.path.is_file():
-            raise found
-        self.notices.append(t("Not read: {error}", found))
+            raise loaded
+        self.notices.append(t("Not read: {error}", loaded))
         return []
 
     def about(self, question: str, without: Sequence[Passage] = ()) -> list[Passage]:
-        """The passages that fit a question best, in the order of the documents; all where there are few. Some may be left out."""
-        with self._lock:  # somebody may replace a document meanwhile
-            every, fits = self.passages(), self._index.scores(question)
-        fits[[at for at, one in enumerate(every) if one in without] if without else []] = 0
-        best = range(len(every)) if self.are_few else sorted(np.argsort(-fits, kind="stable")[:MOST])
-        return [every[at] for at in best if fits[at] > FITS * fits.max() or (self.are_few and every[at] not in without)]
+        """Retrieve the best passages for a question in document order, or all if there are few. Skips `without`."""
+        with self._lock:  # a document may be replaced concurrently
+            passages = self.passages()
+            scores = self._index.scores(question)
+        if self.are_few:
+            return [passage for passage in passages if passage not in without]
+        if without:
+            scores[[index for index, passage in enumerate(passages) if passage in without]] = 0
+        top = sorted(np.argsort(-scores, kind="stable")[:MOST])
+        threshold = FITS * scores.max()
+        return [passages[index] for index in top if scores[index] > threshold]
 
     def not_known(self, question: str = "") -> str:
-        """What the assistant says where the facts have no answer: the team's own sentence, or ours in the language of the question."""
-        own = self.path / NOT_KNOWN
-        return (read_text(own).strip() if own.is_file() else "") or _SENTENCE[is_chinese(question)]
+        """Return the fallback reply: the custom one if set, otherwise the default in the language of the question."""
+        file = self.path / NOT_KNOWN
+        custom = read_text(file).strip() if file.is_file() else ""
+        return custom or _SENTENCE[is_chinese(question)]
 
     def system_turn(self, question: str, found: Sequence[Passage], before: str = "") -> Message:
-        """The system turn with these passages, behind the text that it had `before`."""
-        chinese = is_chinese(question)
-        told = (_TOLD if found else _NOTHING)[chinese].format(
-            facts="\n\n".join(map(str, found)), not_known=self.not_known(question)
-        )
+        """Build a system turn with the passages `found`, appended to the original system text `before`."""
+        templates = _TOLD if found else _NOTHING
+        texts = [str(passage) for passage in found]
+        content = templates[is_chinese(question)].format(facts="\n\n".join(texts), not_known=self.not_known(question))
+        if before:
+            content = f"{before}\n\n{content}"
         sources = list(dict.fromkeys(passage.source for passage in found))
-        return Message(
-            "system", f"{before}\n\n{told}" if before else told, {FACTS: {"before": before, "sources": sources}}
-        )
+        return Message("system", content, {FACTS: {"before": before, "sources": sources}})
 
     def tell(self, turns: Sequence[Message], found: Sequence[Passage] | None = None) -> tuple[Message, ...]:
-        """The conversation with the facts for its last question, instead of those that it had. `found` are other passages to tell."""
+        """Add context for the last question, replacing any earlier context. `found` overrides the retrieval."""
         turns = without_facts(turns)
-        before, turns = (turns[0].content, turns[1:]) if turns and turns[0].role == "system" else ("", turns)
-        asked = [turn.content for turn in turns if turn.role == "user"] or [""]
-        question = " ".join([asked[-1], *asked[-2:]])  # "And how long does it take?" is about what was asked before
-        return (self.system_turn(asked[-1], self.about(question) if found is None else found, before), *turns)
+        before = ""
+        if turns and turns[0].role == "system":
+            before = turns[0].content
+            turns = turns[1:]
+        questions = [turn.content for turn in turns if turn.role == "user"] or [""]
+        if found is None:
+            # A follow-up such as "And how long does it take?" needs the previous question. The last one counts twice.
+            found = self.about(" ".join([questions[-1], *questions[-2:]]))
+        return (self.system_turn(questions[-1], found, before), *turns)
 
     def tell_plain(self, turns: Sequence[Mapping[str, Any]]) -> tuple[list[dict[str, Any]], list[str]]:
-        """The same for turns as JSON, and the documents that the facts are from."""
+        """Add context to turns given as JSON, and also return the names of the source documents."""
         first, *rest = self.tell([Message(turn["role"], turn["content"], {**turn}) for turn in turns])
         return [{"role": first.role, "content": first.content}, *(dict(turn.extra) for turn in rest)], sources(first)
 
     def whole(self) -> str:
-        """The text of a system turn with all facts, for programs that search nothing."""
-        every = self.passages()
-        return self.system_turn(" ".join(map(str, every)), every).content
+        """Return a system prompt with all passages, for programs that do no retrieval."""
+        passages = self.passages()
+        return self.system_turn(" ".join(map(str, passages)), passages).content
 
     def told(self, example: Example) -> Example:
-        """The record with the facts for its question."""
+        """Return the record with context for its question, and a new id."""
         example = replace(example, prompt=self.tell(as_turns(example.prompt)))
         return replace(example, id=record_id(example))
 
     @property
     def sha256(self) -> str:
-        """A hash of all that they say."""
+        """A hash of all passages and the fallback reply."""
         return hashlib.sha256("\n\n".join([self.not_known(), *map(str, self.passages())]).encode()).hexdigest()
 
 
 def files_in(folder: Path) -> list[Path]:
-    """The documents in a folder, read or not."""
+    """List the documents in a folder, readable or not."""
     return [
         file
         for file in sorted(folder.rglob("*"))
@@ -153,14 +169,14 @@ def files_in(folder: Path) -> list[Path]:
 
 
 def sources(turn: Message) -> list[str]:
-    """The documents that the facts in a system turn are from."""
+    """Return the names of the documents that a system turn's context is from."""
     return list(turn.extra.get(FACTS, {}).get("sources", ()))
 
 
 def passages_in(turn: Message) -> list[str]:
-    """The passages that a system turn tells, as texts."""
-    for told in _TOLD.values():
-        start, end = told.partition("{not_known}")[2].split("{facts}")
+    """Return the texts of the retrieved passages in a system turn."""
+    for template in _TOLD.values():
+        start, end = template.partition("{not_known}")[2].split("{facts}")
         if start in turn.content and end in turn.content:
             return turn.content.partition(start)[2].rpartition(end)[0].split("\n\n")
     return []
@@ -168,5 +184,7 @@ def passages_in(turn: Message) -> list[str]:
 
 @cache
 def open_facts(path: str | Path) -> Facts:
-    """The facts in a folder or a file, or those of a bundled sample: `sample:coffee`. Raises UserError if there are none."""
-    return Facts(bundled(str(path)).with_suffix("") if str(path).startswith(BUNDLED) else Path(path).expanduser())
+    """Open a folder, a file or a bundled sample (`sample:coffee`). Raises `UserError` if it has no passages."""
+    if str(path).startswith(BUNDLED):
+        return Facts(bundled(str(path)).with_suffix(""))
+    return Facts(Path(path).expanduser())

@@ -1,6 +1,6 @@
-"""A team's documents as passages: Word, PDF, web pages, Markdown, text, and tables such as Excel price lists.
+"""Document loading and chunking for retrieval: Word, PDF, HTML, Markdown, text, and tables such as Excel price lists.
 
-Every document becomes lines of Markdown first.
+Every document is converted to Markdown first.
 """
 
 from __future__ import annotations
@@ -24,26 +24,26 @@ from preftune.runs.packages import import_package
 from preftune.text import length, read_text
 
 LONGEST = 30
-"""Words of a passage, if its paragraphs allow it."""
+"""Maximum words per passage, as far as its paragraphs allow."""
 _OF_ROWS = (".jsonl", ".json")
 _NAMED = re.compile(r"(?!(?:Sheet|Tabelle|Feuil|Hoja|Foglio|工作表)\s?\d*$).", re.DOTALL)
-"""A sheet to which somebody has given a name."""
+"""Matches a sheet name that is not a default one."""
 _CELL = re.compile(r"(?<!\\)\|")
 _RULE = re.compile(r"\s*\|?\s*:?-{2,}:?\s*(?:\|\s*:?-+:?\s*)*\|?\s*")
 _SENTENCE = re.compile(r"(?<=[.!?])\s+|(?<=[。！？])")
 _UNSEEN = re.compile(r"<(script|style|head|nav|noscript|template)\b.*?</\1\s*>|<!--.*?-->", re.DOTALL | re.IGNORECASE)
 _BOLD = re.compile(r"\*\*(.+?)\*\*")
 _LABEL = re.compile(r"\*\*([^*]{1,60}[^*.!?。！？])\*\*")
-"""A bold line that is no sentence. Many people write their headings so."""
+"""A bold line that is not a sentence. Many people write headings that way."""
 _DOTS = re.compile(r"(?:[ \t]*[.…]){4,}[ \t]*")
-"""They lead from a dish to its price."""
+"""Dot leaders, as between a dish and its price."""
 _POINT = re.compile(r"\n(?=\s*(?:[-*+•]|\d+[.)])\s)")
-"""Where a point of a list begins."""
+"""The start of a list item."""
 
 
 @dataclass(frozen=True)
 class Passage:
-    """A few lines of a document, the file they are from, and the heading above them."""
+    """A chunk of a document, with its file name and the heading above it."""
 
     source: str
     heading: str
@@ -54,27 +54,27 @@ class Passage:
 
 
 def passages(path: Path) -> list[Passage]:
-    """The passages of a document. Raises UserError where it has no text, as a scanned PDF."""
-    found = list[Passage]()
+    """Split a document into passages. Raises `UserError` if it has no text, like a scanned PDF."""
+    chunks = list[Passage]()
     for heading, pieces in _sections(_markdown(path)):
         part = list[str]()
         for piece in pieces:
             if part and length(" ".join([*part, piece])) > LONGEST:
-                found.append(Passage(path.name, heading, "\n".join(part)))
+                chunks.append(Passage(path.name, heading, "\n".join(part)))
                 part = []
             part.append(piece)
         if part:
-            found.append(Passage(path.name, heading, "\n".join(part)))
-    if not found:
+            chunks.append(Passage(path.name, heading, "\n".join(part)))
+    if not chunks:
         raise UserError(
             "this document has no text", where=str(path), fix="If it is scanned, save it with text recognition (OCR)."
         )
-    return found
+    return chunks
 
 
 @lru_cache(maxsize=1000)
 def as_now(path: Path, changed: int, size: int) -> list[Passage] | UserError:
-    """The passages of a document that was `changed` then and has this size, or why there are none. It is read once."""
+    """Return a document's passages or its read error, cached by modification time (`changed`) and size."""
     try:
         return passages(path)
     except UserError as error:
@@ -82,13 +82,15 @@ def as_now(path: Path, changed: int, size: int) -> list[Passage] | UserError:
 
 
 def _sections(markdown: str) -> Iterator[tuple[str, list[str]]]:
-    """Each heading with what stands below it: paragraphs, points of lists, sentences of long ones, and rows of tables."""
-    heading, pieces = "", list[str]()
+    """Yield each heading with its pieces: paragraphs, list items, sentences of long paragraphs, and table rows."""
+    heading = ""
+    pieces: list[str] = []
     for kind, block in groupby(markdown.splitlines(), _kind):
         lines = list(block)
         if kind == "heading":
             yield heading, pieces
-            heading, pieces = lines[-1].strip(" #*:"), []
+            heading = lines[-1].strip(" #*:")
+            pieces = []
         elif kind == "table":
             for group, rows in groupby(_rows(lines), itemgetter(0)):
                 if group:
@@ -98,41 +100,59 @@ def _sections(markdown: str) -> Iterator[tuple[str, list[str]]]:
                 else:
                     pieces += [text for _, text in rows]
         elif kind == "text":
-            text = _DOTS.sub(" … ", _BOLD.sub(r"\1", "\n".join(lines)))
-            for point in (" ".join(part.replace("\\|", "|").split()) for part in _POINT.split(text)):
-                pieces += _SENTENCE.split(point) if length(point) > LONGEST else [point]
+            pieces += _split_paragraph(lines)
     yield heading, pieces
+
+
+def _split_paragraph(lines: Sequence[str]) -> list[str]:
+    """Split a paragraph into its list items, and long items into sentences."""
+    text = _DOTS.sub(" … ", _BOLD.sub(r"\1", "\n".join(lines)))
+    pieces = []
+    for part in _POINT.split(text):
+        item = " ".join(part.replace("\\|", "|").split())
+        if length(item) > LONGEST:
+            pieces += _SENTENCE.split(item)
+        else:
+            pieces.append(item)
+    return pieces
 
 
 def _kind(line: str) -> str:
     line = line.strip()
     if re.match(r"#{1,6} ", line) or _LABEL.fullmatch(line.rstrip(":")):
         return "heading"
-    return "table" if line.startswith("|") else "text" if line else ""
+    if line.startswith("|"):
+        return "table"
+    return "text" if line else ""
 
 
 def _rows(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """The rows of a table in Markdown, as `lines_of` gives them. An empty header says nothing of the names."""
-    cells = [
-        [cell.replace("\\|", "|").strip() for cell in _CELL.split(line.strip().removeprefix("|").removesuffix("|"))]
-        for line in lines
-    ]
+    """Linearise a Markdown table into (group, line) pairs. An empty header leaves the column names to be inferred."""
+    cells = []
+    for line in lines:
+        inner = line.strip().removeprefix("|").removesuffix("|")
+        cells.append([cell.replace("\\|", "|").strip() for cell in _CELL.split(inner)])
     has_header = len(lines) > 1 and bool(_RULE.fullmatch(lines[1]))
     rows = [cells[0], *cells[2:]] if has_header else cells
     top = next((row for row in rows if any(row)), [])
     named = (has_header and any(cells[0])) or all(_BOLD.fullmatch(cell) for cell in top if cell)
-    return lines_of([[_BOLD.sub(r"\1", cell) for cell in row] for row in rows], named=named)
+    unbolded = []
+    for row in rows:
+        unbolded.append([_BOLD.sub(r"\1", cell) for cell in row])
+    return lines_of(unbolded, named=named)
 
 
-# --- each kind of file as Markdown ----------------------------------------------------------------------------------------------
+# Conversion of each file type to Markdown.
 
 
 def _markdown(path: Path) -> str:
     kind = path.suffix.lower()
     if kind in WORKBOOKS:
-        return "\n\n".join(
-            _table(sheet if _NAMED.match(sheet) else path.stem, sheet_cells(path, sheet)) for sheet in sheets(path)
-        )
+        tables = []
+        for sheet in sheets(path):
+            name = sheet if _NAMED.match(sheet) else path.stem
+            tables.append(_table(name, sheet_cells(path, sheet)))
+        return "\n\n".join(tables)
     if kind in TABLES:
         return _table(path.stem, delimited_cells(path, str(path)))
     if kind in _OF_ROWS:
@@ -145,7 +165,7 @@ def _markdown(path: Path) -> str:
 
 
 def _table(name: str, rows: Iterable[Sequence[str]]) -> str:
-    """A table with a heading for each group of its rows."""
+    """Format a table as Markdown text, with a heading for each group of rows."""
     parts = list[str]()
     for group, lines in groupby(lines_of(rows), itemgetter(0)):
         parts += [f"# {_joined(name, group)}", *(" ".join(text.split()) for _, text in lines)]
@@ -160,9 +180,8 @@ def _of_word(path: Path) -> str:
     mammoth = import_package("mammoth", str(path), "documents")
     with path.open("rb") as file:
         try:
-            return _of_html(
-                mammoth.convert_to_html(file, convert_image=mammoth.images.img_element(lambda image: {"src": ""})).value
-            )
+            no_images = mammoth.images.img_element(lambda image: {"src": ""})
+            return _of_html(mammoth.convert_to_html(file, convert_image=no_images).value)
         except Exception as error:  # a broken file gives errors of many kinds
             raise UserError(
                 t("not a readable Word file: {error}", error), where=str(path), fix="Save it again as .docx."

@@ -1,4 +1,4 @@
-"""Tables of documents as lines: each cell with the name of its column, so that a price stays with its product."""
+"""Table linearisation for retrieval: each cell gets its column name, so that a price stays with its product."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from itertools import groupby, takewhile
 
 Row = Sequence[str]
 _MARKS = re.compile(r"\d[\d.,:]*(?:\s?([^\W\d_]{1,2})\b)?|[@%€$£¥]")
-"""A number with a short unit such as `kg`, or another sign that words do not have."""
+"""A number with a short unit such as `kg`, or a symbol that words do not contain."""
 
 
 def lines_of(rows: Iterable[Row], *, named: bool = False) -> Iterator[tuple[str, str]]:
-    """Each row as a line, behind the group that it belongs to: the text that stands alone above it, such as `Roses` in a price list.
+    """Yield (group, line) for each row. The group is the last single-cell row above, such as `Roses` in a price list.
 
-    After an empty row a table may have other columns. `named`: the first row has the names of the columns. Else it is found out.
+    After an empty row the columns may change. With `named` the first row is the header; otherwise that is inferred.
     """
     names: Row = ()
     last: Row = ()
@@ -23,14 +23,18 @@ def lines_of(rows: Iterable[Row], *, named: bool = False) -> Iterator[tuple[str,
             continue
         above, table = _without_titles(list(block))
         if table and (named or not _goes_on(table[0], last)):
-            names = table[0] if named or _are_names(*_narrow(table)) else ()
-            table, named = table[bool(names) :], False
-        last = table[-1] if table else last
+            names = ()
+            if named or _are_names(*_narrow(table)):
+                names = table[0]
+                table = table[1:]
+            named = False
+        if table:
+            last = table[-1]
         yield from _lines([*above, *table], names)
 
 
 def row_text(cells: Iterable[tuple[str, object]]) -> str:
-    """The cells of a row, each with the name of its column, as a line."""
+    """Format a row as `column: cell; column: cell`, skipping empty cells."""
     filled = [(name, str(cell).strip()) for name, cell in cells if cell is not None and str(cell).strip()]
     return "; ".join(f"{name}: {cell}" if name else cell for name, cell in filled)
 
@@ -44,7 +48,8 @@ def _lines(rows: Sequence[Row], names: Row) -> Iterator[tuple[str, str]]:
             yield group, row_text(zip(names, row, strict=False))
         else:
             filled = list(filter(None, row))
-            yield group, (": " if len(filled) == 2 else ", ").join(filled)
+            separator = ": " if len(filled) == 2 else ", "
+            yield group, separator.join(filled)
 
 
 def _without_titles(rows: list[Row]) -> tuple[list[Row], list[Row]]:
@@ -57,26 +62,37 @@ def _is_alone(row: Row) -> bool:
 
 
 def _narrow(rows: Sequence[Row]) -> list[Row]:
-    """The rows without empty columns."""
-    return list(zip(*(column for column in zip(*rows, strict=True) if any(column)), strict=True))
+    """Remove empty columns."""
+    columns = [column for column in zip(*rows, strict=True) if any(column)]
+    return list(zip(*columns, strict=True))
 
 
 def _are_names(first: Row, *below: Row) -> bool:
-    """Whether the first row has the names of the columns. Where two columns have no numbers it has none: there each row can stand alone."""
-    marks = [(_marks(name), [_marks(row[at]) for row in below if row[at]]) for at, name in enumerate(first)]
-    if any(others and all(others) and not own for own, others in marks):
-        return True
-    return (
-        len(first) > 2 and bool(below) and not any(own and 2 * others.count(own) > len(others) for own, others in marks)
-    )
+    """Return whether the first row is a header. Two columns without numbers have none: each row is self-contained."""
+    resembles_body = False
+    for column, name in enumerate(first):
+        header_marks = _marks(name)
+        body_marks = [_marks(row[column]) for row in below if row[column]]
+        if body_marks and all(body_marks) and not header_marks:
+            return True
+        if header_marks and 2 * body_marks.count(header_marks) > len(body_marks):
+            resembles_body = True
+    return len(first) > 2 and bool(below) and not resembles_body
 
 
 def _goes_on(row: Row, last: Row) -> bool:
-    """Whether a row has its numbers where the last one above an empty row has them."""
+    """Return whether a row has numbers in the same columns as `last`, the row above the preceding empty row."""
     return bool(last) and all(
         _marks(cell) == _marks(other) for cell, other in zip(row, last, strict=False) if cell and other
     )
 
 
 def _marks(cell: str) -> list[str]:
-    return [f"0{mark[1] or ''}" if mark[0][0].isdigit() else mark[0] for mark in _MARKS.finditer(cell)]
+    """Return the cell's symbols and units, with each number replaced by 0."""
+    marks = []
+    for match in _MARKS.finditer(cell):
+        if match[0][0].isdigit():
+            marks.append(f"0{match[1] or ''}")
+        else:
+            marks.append(match[0])
+    return marks

@@ -1,1 +1,1 @@
-"""Tokens in, prefix-shared batches out: chat rendering, records, micro-batches, data order."""
+"""Tokenization and sequence packing: chat templates, tokenized records, prefix-shared micro-batches and data order."""

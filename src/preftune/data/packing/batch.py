@@ -1,6 +1,6 @@
-"""A batch for every method: records packed into one row without padding, each prompt once and its responses after it.
+"""Sequence packing: records in one padding-free row, each prompt once and followed by its responses.
 
-A prefix that all prompts share, such as a system message, is in the row only once.
+Every training method uses this batch. A prefix that all prompts share, such as a system message, is stored once.
 
 Sizes: G prompts, N responses to a prompt at most, R responses in total, T tokens in the row, M tokens in the loss.
 """
@@ -23,22 +23,23 @@ from preftune.runs.device import exact_device
 from preftune.runs.sequence import SequenceGroup
 
 LEAST_SHARED = 8
-"""Shortest prefix, in tokens, that is stored once: a shorter one saves less time than it costs."""
+"""Minimum length in tokens of a shared prefix. Sharing a shorter one costs more time than it saves."""
 
 
 def on_device(values: np.ndarray | Tensor, device: torch.device) -> Tensor:
-    """The values on a device, without waiting for the work that is under way there. CUDA may wait unless the memory is pinned."""
+    """Move values to a device without synchronising. CUDA copies may block unless the memory is pinned."""
     tensor = torch.as_tensor(values)
     if device.type == "cuda" and tensor.device.type == "cpu":
         tensor = tensor.pin_memory()
-    return tensor.to(device, non_blocking=device.type != "cpu")  # what comes from a GPU must be there before it is read
+    return tensor.to(device, non_blocking=device.type != "cpu")  # a copy to the CPU must finish before it is read
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Where the records are in the packed row: for each the length of its whole prompt and the lengths of its responses.
+    """The layout of the packed row: for each record, its full prompt length and its response lengths.
 
-    All prompts share their first `shared` tokens. These are stored once, at the start of the row, and the rest of each record follows.
+    All prompts share their first `shared` tokens. These are stored once at the start of the row, followed by the rest
+    of each record.
     """
 
     records: tuple[tuple[int, tuple[int, ...]], ...]
@@ -65,40 +66,42 @@ class Layout:
         return Layout(self.records)
 
     def spread(self, x: Tensor, dim: int = 0) -> Tensor:
-        """Values of the row's tokens, with those of the shared prefix repeated for every record."""
+        """Expand per-token values of the row by repeating those of the shared prefix for every record."""
         if not self.shared:
             return x
-        shared, *own = x.split([self.shared, *self.own], dim)
-        return torch.cat([part for one in own for part in (shared, one)], dim)
+        prefix, *suffixes = x.split([self.shared, *self.own], dim)
+        return torch.cat([part for suffix in suffixes for part in (prefix, suffix)], dim)
 
     def gathered(self, x: Tensor, dim: int = 0) -> Tensor:
-        """The inverse of `spread`: values of the shared prefix are taken from the first record."""
+        """Invert `spread`, taking the values of the shared prefix from the first record."""
         if not self.shared:
             return x
-        parts = x.split([n for own in self.own for n in (self.shared, own)], dim)
+        parts = x.split([size for suffix in self.own for size in (self.shared, suffix)], dim)
         return torch.cat([parts[0], *parts[1::2]], dim)
 
     @property
     def last(self) -> list[int]:
         """Index in the row of each response's last token."""
-        ends, at = [], self.shared
+        ends = []
+        offset = self.shared
         for prompt, responses in self.records:
-            at += prompt - self.shared
+            offset += prompt - self.shared
             for length in responses:
-                at += length
-                ends.append(at - 1)
+                offset += length
+                ends.append(offset - 1)
         return ends
 
     def rows(self) -> list[tuple[int, int, int, int]]:
-        """Start and length of the prompt and of the response, for each response, in the row as `spread` gives it."""
-        out, start = [], 0
+        """Return (prompt start, prompt length, response start, response length) per response, after `spread`."""
+        spans = []
+        start = 0
         for prompt, responses in self.records:
-            at = start + prompt
+            offset = start + prompt
             for length in responses:
-                out.append((start, prompt, at, length))
-                at += length
-            start = at
-        return out
+                spans.append((start, prompt, offset, length))
+                offset += length
+            start = offset
+        return spans
 
 
 @dataclass(frozen=True)
@@ -140,27 +143,27 @@ class Batch:
     reference_logprobs: Tensor | None = None
     """[G, N] summed log-probability under the reference model, if it was computed before training."""
     features: Tensor | None = None
-    """[R, D] or [M, D] hidden states that a reward head reads, if they were computed before training: at `last`, or at `place`."""
+    """[R, D] or [M, D] precomputed hidden states for a reward head, taken at `last` or at `place`."""
     margin: Tensor | None = None
-    """[G, N, N] how much better people found i than j, 0 where unknown; None if no record of the batch has it."""
+    """[G, N, N] annotated margin of i over j, 0 where unknown; None if no record of the batch has one."""
     labels: Tensor | None = None
     """[G, N] 1 desirable, 0 undesirable, NaN unlabelled."""
     target_ratings: Tensor | None = None
     """[G, N, A] ratings that a reward model learns, NaN where missing."""
     token_values: Mapping[str, Tensor] = field(default_factory=dict)
-    """[M] numbers of the tokens that carry loss, by name: what was known of them before this step."""
+    """[M] precomputed values of the loss tokens, by name (old log-probabilities, advantages, ...)."""
     numbers: Mapping[str, Tensor] = field(default_factory=dict)
     """[G] numbers from columns of the data, by name."""
     temperature: float = 1.0
     """The logits are divided by this before the softmax."""
     teacher: Batch | None = None
-    """The same responses behind what the method's teacher reads, where that is something else."""
+    """The same responses after the teacher's prompts, if those differ from the student's."""
     images: BatchImages | None = None
-    """What the model reads of the images in the prompts, if there are any."""
+    """Model inputs for the images in the prompts, if any."""
     idle: bool = False
-    """It counts for nothing: this process computes it because others need its part of the weights, or of the tokens."""
+    """A dummy batch with no effect on the loss. It runs because other ranks need this rank's weight or token shard."""
     sequence: SequenceGroup | None = None
-    """The processes that hold this batch together, each with a part of the row while it goes through a model; None: this one alone."""
+    """The sequence-parallel group whose ranks each hold a slice of the row; None without sequence parallelism."""
 
     @property
     def best(self) -> Tensor:
@@ -181,20 +184,23 @@ class Batch:
 
     @property
     def record_lengths(self) -> tuple[int, ...]:
-        """Tokens of each record's prompt and longest response, with the last one even where `predicting` left it out."""
-        return tuple(prompt + max(responses) + (not len(self.last)) for prompt, responses in self.layout.records)
+        """Tokens of each record's prompt plus longest response, counting the last token that `predicting` removes."""
+        removed = int(not len(self.last))
+        return tuple(prompt + max(responses) + removed for prompt, responses in self.layout.records)
 
     @functools.cached_property
     def predicting(self) -> Batch:
-        """The batch without the last token of each response, which predicts nothing: all that a language model has to read."""
+        """The language model's input: the batch without each response's last token, which predicts nothing."""
         if not len(self.last):
             return self
-        layout = replace(
-            self.layout, records=tuple((prompt, tuple(n - 1 for n in sizes)) for prompt, sizes in self.layout.records)
-        )
+        records = []
+        for prompt, sizes in self.layout.records:
+            records.append((prompt, tuple(size - 1 for size in sizes)))
+        layout = replace(self.layout, records=tuple(records))
         kept = on_device(np.delete(np.arange(self.tokens), self.layout.last), self.input_ids.device)
-        ids, positions = self.input_ids[kept], self.position_ids[kept]
-        predict = self.predict - torch.searchsorted(self.last, self.predict)  # as many places as tokens left out before
+        ids = self.input_ids[kept]
+        positions = self.position_ids[kept]
+        predict = self.predict - torch.searchsorted(self.last, self.predict)  # shift by the tokens removed before it
         return replace(
             self,
             layout=layout,
@@ -206,35 +212,37 @@ class Batch:
         )
 
     def to(self, device: torch.device | str) -> Batch:
-        """The same batch with its tensors on a device; those in float64 stay on the CPU if the device has none."""
+        """Move the batch to a device. Tensors in float64 stay on the CPU if the device does not support them."""
         device = torch.device(device)
-        exact = exact_device(device)
-        place = lambda values: exact if values.dtype == torch.float64 else device
-        moved: dict[str, Any] = {k: on_device(v, place(v)) for k, v in vars(self).items() if isinstance(v, Tensor)}
-        named = lambda part: {name: on_device(values, device) for name, values in part.items()}
-        moved |= {"teacher": self.teacher and self.teacher.to(device), "images": self.images and self.images.to(device)}
-        return replace(self, token_values=named(self.token_values), numbers=named(self.numbers), **moved)
+        float64_device = exact_device(device)
+        moved: dict[str, Any] = {}
+        for name, value in vars(self).items():
+            if isinstance(value, Tensor):
+                moved[name] = on_device(value, float64_device if value.dtype == torch.float64 else device)
+        moved["teacher"] = self.teacher and self.teacher.to(device)
+        moved["images"] = self.images and self.images.to(device)
+        token_values = {name: on_device(values, device) for name, values in self.token_values.items()}
+        numbers = {name: on_device(values, device) for name, values in self.numbers.items()}
+        return replace(self, token_values=token_values, numbers=numbers, **moved)
 
     @property
     def for_teacher(self) -> Batch:
-        """The batch as the method's teacher reads it."""
-        return (
-            self
-            if self.teacher is None
-            else replace(self.teacher, temperature=self.temperature, sequence=self.sequence)
-        )
+        """The batch with the teacher's prompts."""
+        if self.teacher is None:
+            return self
+        return replace(self.teacher, temperature=self.temperature, sequence=self.sequence)
 
     def per_response(self, values: Tensor) -> Tensor:
-        """Sum [M] token values into [G, N] float64: losses use small differences between large sums of log-probabilities."""
+        """Sum [M] token values into [G, N], in float64: losses take small differences of large log-probability sums."""
         grid = torch.zeros(self.present.numel(), dtype=torch.float64, device=values.device)
         return grid.index_add(0, self.response, values.double()).view(self.present.shape)
 
     def mean_per_response(self, values: Tensor) -> Tensor:
-        """Mean of [M] token values over each response's tokens, [G, N] float64; 0 where there is no response."""
+        """Average [M] token values over each response into [G, N] float64, with 0 where there is no response."""
         return self.per_response(values) / self.length.clamp(min=1)
 
     def on_grid(self, values: Tensor) -> Tensor:
-        """[R, ...] values of responses as [G, N, ...], with zeros where there is no response."""
+        """Scatter [R, ...] per-response values into [G, N, ...], with zeros where there is no response."""
         rest = values.shape[1:]
         grid = torch.zeros((self.present.numel(), *rest), dtype=values.dtype, device=values.device)
         return grid.index_put((self.cell,), values).view(*self.present.shape, *rest)
@@ -243,139 +251,185 @@ class Batch:
 def collate(
     tokenized: Sequence[TokenizedRecord], totals: Totals | None = None, reduction: Reduction = by_token
 ) -> Batch:
-    """Pack records into one row. `totals` are those of the whole step; by default this batch is the whole step."""
+    """Pack records into one row.
+
+    `totals` are the counts of the whole optimizer step, so that gradient accumulation is exact. By default this batch
+    is the whole step.
+    """
     totals = totals or Totals.of(tokenized)
-    width = max(len(t.responses) for t in tokenized)
-    shared = common_prefix([t.opening for t in tokenized])
-    layout = Layout(tuple((len(t.prompt), tuple(len(r) for r in t.responses)) for t in tokenized), shared)
+    width = max(len(record.responses) for record in tokenized)
+    shared = common_prefix([record.opening for record in tokenized])
+    layout = Layout(tuple((len(record.prompt), tuple(map(len, record.responses))) for record in tokenized), shared)
+    teacher = None
+    if any(record.teacher_prompt is not None for record in tokenized):
+        teacher = collate(list(map(_as_taught, tokenized)))
+    return Batch(
+        layout=layout,
+        **_pack_tokens(tokenized, shared, width),
+        **_stack_targets(tokenized, width, totals),
+        **_concatenate_precomputed(tokenized),
+        token_weight=torch.from_numpy(reduction(tokenized, totals)).float(),
+        prompt_weight=torch.full((len(tokenized),), 1.0 / max(totals.prompts, 1)),
+        ids=tuple(record.id for record in tokenized),
+        images=BatchImages.of([record.images for record in tokenized]),
+        teacher=teacher,
+    )
+
+
+def _pack_tokens(tokenized: Sequence[TokenizedRecord], shared: int, width: int) -> dict[str, Any]:
+    """Return the `Batch` fields that hold the packed tokens and index into them."""
     ids, positions, predict, place, targets, response, last, cell = [], [], [], [], [], [], [], []
-    scores = np.full((len(tokenized), width), np.nan)
-    preference = np.zeros((len(tokenized), width, width))
     length = np.zeros((len(tokenized), width))
-    known = all(t.reference_logprobs is not None for t in tokenized)
-    reference = np.zeros((len(tokenized), width))
-    margin = np.zeros((len(tokenized), width, width)) if any(t.margin is not None for t in tokenized) else None
-    labels = np.full((len(tokenized), width), np.nan) if any(t.labels is not None for t in tokenized) else None
-    heads = next((t.target_ratings.shape[1] for t in tokenized if t.target_ratings is not None), 0)
-    rated = np.full((len(tokenized), width, heads), np.nan) if heads else None
-    response_weight = np.zeros((len(tokenized), width))
-    at = 0
+    offset = 0
     for g, record in enumerate(tokenized):
-        p, n = len(record.prompt), len(record.responses)
-        if p == 0:
+        prompt_length = len(record.prompt)
+        if prompt_length == 0:
             raise ValueError(
                 f"record {record.id} has an empty prompt: its first response token has nothing to be predicted from"
             )
-        own = shared if g else 0
-        ids.append(record.prompt[own:])
-        positions.append(np.arange(own, p))
-        at += p - own
-        prompt_end = at - 1
+        start = shared if g else 0  # the first record holds the shared prefix
+        ids.append(record.prompt[start:])
+        positions.append(np.arange(start, prompt_length))
+        offset += prompt_length - start
+        prompt_end = offset - 1
         for i, tokens in enumerate(record.responses):
             size = len(tokens)
             ids.append(tokens)
-            positions.append(np.arange(p, p + size))
-            carries = slice(None) if record.loss_mask is None else record.loss_mask[i]
-            predict.append(np.concatenate([[prompt_end], np.arange(at, at + size - 1)])[carries])
-            place.append(np.arange(at, at + size)[carries])
-            targets.append(tokens[carries])
+            positions.append(np.arange(prompt_length, prompt_length + size))
+            in_loss = slice(None) if record.loss_mask is None else record.loss_mask[i]
+            predict.append(np.concatenate([[prompt_end], np.arange(offset, offset + size - 1)])[in_loss])
+            place.append(np.arange(offset, offset + size)[in_loss])
+            targets.append(tokens[in_loss])
             length[g, i] = len(targets[-1])
             response.append(np.full(len(targets[-1]), g * width + i))
-            at += size
-            last.append(at - 1)
+            offset += size
+            last.append(offset - 1)
             cell.append(g * width + i)
+    return {
+        "input_ids": _concatenate_int64(ids),
+        "position_ids": _concatenate_int64(positions),
+        "predict": _concatenate_int64(predict),
+        "place": _concatenate_int64(place),
+        "targets": _concatenate_int64(targets),
+        "response": _concatenate_int64(response),
+        "last": torch.tensor(last),
+        "cell": torch.tensor(cell),
+        "length": torch.from_numpy(length).float(),
+    }
+
+
+def _stack_targets(tokenized: Sequence[TokenizedRecord], width: int, totals: Totals) -> dict[str, Any]:
+    """Return the `Batch` fields with per-response annotations and weights, padded to [G, N, ...]."""
+    grid = (len(tokenized), width)
+    scores = np.full(grid, np.nan)
+    preference = np.zeros((*grid, width))
+    response_weight = np.zeros(grid)
+    has_reference = all(record.reference_logprobs is not None for record in tokenized)
+    reference = np.zeros(grid)
+    margin = labels = ratings = None
+    if any(record.margin is not None for record in tokenized):
+        margin = np.zeros((*grid, width))
+    if any(record.labels is not None for record in tokenized):
+        labels = np.full(grid, np.nan)
+    heads = next((record.target_ratings.shape[1] for record in tokenized if record.target_ratings is not None), 0)
+    if heads:
+        ratings = np.full((*grid, heads), np.nan)
+    for g, record in enumerate(tokenized):
+        n = len(record.responses)
         scores[g, :n] = record.scores
         preference[g, :n, :n] = record.preference
         response_weight[g, :n] = 1.0 / max(totals.responses, 1)
-        if known:
+        if has_reference:
             reference[g, :n] = record.reference_logprobs
         if margin is not None and record.margin is not None:
             margin[g, :n, :n] = record.margin
         if labels is not None and record.labels is not None:
             labels[g, :n] = record.labels
-        if rated is not None and record.target_ratings is not None:
-            rated[g, :n] = record.target_ratings
-    maybe = lambda values: None if values is None else torch.from_numpy(values).float()
-    whole = lambda parts: torch.from_numpy(np.concatenate(parts).astype(np.int64))
-    return Batch(
-        input_ids=whole(ids),
-        position_ids=whole(positions),
-        layout=layout,
-        predict=whole(predict),
-        place=whole(place),
-        targets=whole(targets),
-        response=whole(response),
-        last=torch.tensor(last),
-        cell=torch.tensor(cell),
-        present=torch.from_numpy(response_weight > 0),
-        length=torch.from_numpy(length).float(),
-        scores=torch.from_numpy(scores).float(),
-        preference=torch.from_numpy(preference).float(),
-        token_weight=torch.from_numpy(reduction(tokenized, totals)).float(),
-        prompt_weight=torch.full((len(tokenized),), 1.0 / max(totals.prompts, 1)),
-        response_weight=torch.from_numpy(response_weight).float(),
-        ids=tuple(t.id for t in tokenized),
-        reference_logprobs=torch.from_numpy(reference) if known else None,
-        features=torch.from_numpy(np.concatenate([f for t in tokenized for f in t.features or ()]))
-        if tokenized[0].features
-        else None,
-        margin=maybe(margin),
-        labels=maybe(labels),
-        target_ratings=maybe(rated),
-        token_values={
-            name: torch.from_numpy(np.concatenate([v for t in tokenized for v in t.token_values[name]])).float()
-            for name in tokenized[0].token_values
-        },
-        numbers={name: torch.tensor([t.numbers[name] for t in tokenized]) for name in tokenized[0].numbers},
-        images=BatchImages.of([t.images for t in tokenized]),
-        teacher=collate(list(map(_as_taught, tokenized)))
-        if any(t.teacher_prompt is not None for t in tokenized)
-        else None,
-    )
+        if ratings is not None and record.target_ratings is not None:
+            ratings[g, :n] = record.target_ratings
+    return {
+        "present": torch.from_numpy(response_weight > 0),
+        "scores": torch.from_numpy(scores).float(),
+        "preference": torch.from_numpy(preference).float(),
+        "response_weight": torch.from_numpy(response_weight).float(),
+        "reference_logprobs": torch.from_numpy(reference) if has_reference else None,
+        "margin": _optional_float32(margin),
+        "labels": _optional_float32(labels),
+        "target_ratings": _optional_float32(ratings),
+    }
+
+
+def _concatenate_precomputed(tokenized: Sequence[TokenizedRecord]) -> dict[str, Any]:
+    """Return the `Batch` fields `features`, `token_values` and `numbers`. The first record decides which exist."""
+    first = tokenized[0]
+    features = None
+    if first.features:
+        arrays = [array for record in tokenized for array in record.features or ()]
+        features = torch.from_numpy(np.concatenate(arrays))
+    token_values = {}
+    for name in first.token_values:
+        arrays = [array for record in tokenized for array in record.token_values[name]]
+        token_values[name] = torch.from_numpy(np.concatenate(arrays)).float()
+    numbers = {}
+    for name in first.numbers:
+        numbers[name] = torch.tensor([record.numbers[name] for record in tokenized])
+    return {"features": features, "token_values": token_values, "numbers": numbers}
+
+
+def _concatenate_int64(parts: Sequence[np.ndarray]) -> Tensor:
+    return torch.from_numpy(np.concatenate(parts).astype(np.int64))
+
+
+def _optional_float32(values: np.ndarray | None) -> Tensor | None:
+    return None if values is None else torch.from_numpy(values).float()
 
 
 def _as_taught(record: TokenizedRecord) -> TokenizedRecord:
-    """The record as the method's teacher reads it."""
+    """Return the record with the teacher's prompt in place of the student's."""
     prompt = record.prompt if record.teacher_prompt is None else record.teacher_prompt
     return replace(record, prompt=prompt, teacher_prompt=None, token_values={})
 
 
 def common_prefix(prompts: Sequence[np.ndarray]) -> int:
-    """Length of the prefix that these prompts share and that is stored once: shorter than every prompt, and 0 if it is not worth it."""
+    """Return the length of the prefix to store once: shorter than every prompt, and 0 if too short to be worth it."""
     if len(prompts) < 2:
         return 0
-    first, length = prompts[0], min(map(len, prompts)) - 1
+    first = prompts[0]
+    length = min(map(len, prompts)) - 1
     for prompt in prompts[1:]:
         if length < LEAST_SHARED:
             return 0
         differs = np.flatnonzero(first[:length] != prompt[:length])
-        length = int(differs[0]) if len(differs) else length
+        if len(differs):
+            length = int(differs[0])
     return length if length >= LEAST_SHARED else 0
 
 
 def microbatches(tokenized: Sequence[TokenizedRecord], tokens_per_microbatch: int) -> list[list[int]]:
-    """Indices of the records for each micro-batch: filled by tokens, longest first.
+    """Bin-pack records into micro-batches under a token budget, and return the record indices of each.
 
-    First-fit decreasing, so that a step that does not fit in memory fails on its first micro-batch. A record longer than the budget is
-    alone in its micro-batch. A prefix that all records share counts once in each.
+    Uses first-fit decreasing, so a step that does not fit in memory fails on its first micro-batch. A record longer
+    than the budget gets a micro-batch to itself. A prefix that all records share counts once per micro-batch.
     """
-    shared = common_prefix([t.opening for t in tokenized])
-    sizes = [t.tokens - shared for t in tokenized]
+    shared = common_prefix([record.opening for record in tokenized])
+    sizes = [record.tokens - shared for record in tokenized]
     bins: list[list[int]] = []
     leaves = 1 << len(sizes).bit_length()
-    room = [tokens_per_microbatch - shared] * (
-        2 * leaves
-    )  # a tree: free tokens of each bin, and above them the larger of two
+    # A segment tree: each leaf holds a bin's free tokens, each inner node the maximum of its children.
+    room = [tokens_per_microbatch - shared] * (2 * leaves)
     for index in sorted(range(len(sizes)), key=lambda i: -sizes[i]):
         size = sizes[index]
         node = 1 if size <= room[1] else leaves + len(bins)
         while node < leaves:
-            node = 2 * node + (size > room[2 * node])
+            node *= 2
+            if size > room[node]:
+                node += 1
         if node - leaves == len(bins):
             bins.append([])
         bins[node - leaves].append(index)
         room[node] -= size
-        while node := node // 2:
+        while node > 1:
+            node //= 2
             room[node] = max(room[2 * node], room[2 * node + 1])
     return bins
 
@@ -383,23 +437,27 @@ def microbatches(tokenized: Sequence[TokenizedRecord], tokens_per_microbatch: in
 def process_microbatches(
     tokenized: Sequence[TokenizedRecord], tokens_per_microbatch: int, processes: int, rank: int
 ) -> list[tuple[list[int], bool]]:
-    """The micro-batches of one of several processes, and whether each is idle.
+    """Return the micro-batches of one data-parallel rank, each with a flag for whether it is idle.
 
-    Every process gets the same number, because all take part in each pass through a sharded model. Where there are too few, one is idle:
-    it has the shortest record, and must count for nothing.
+    Every rank gets the same number, because all take part in each pass through a sharded model. A rank with too few is
+    padded with idle micro-batches, which hold the shortest record and must not affect the loss.
     """
     if processes == 1 or not tokenized:
         return [(part, False) for part in microbatches(tokenized, tokens_per_microbatch)]
-    shared = common_prefix([t.opening for t in tokenized])
-    load = lambda part: shared + sum(tokenized[i].tokens - shared for i in part)
-    fair = -(-sum(t.tokens - shared for t in tokenized) // processes) + shared
-    bins = microbatches(tokenized, min(tokens_per_microbatch, max(fair, max(t.tokens for t in tokenized))))
-    shares: list[list[list[int]]] = [[] for _ in range(processes)]
+    shared = common_prefix([record.opening for record in tokenized])
+
+    def count_tokens(part: Sequence[int]) -> int:
+        return shared + sum(tokenized[i].tokens - shared for i in part)
+
+    fair_share = -(-sum(record.tokens - shared for record in tokenized) // processes) + shared
+    longest = max(record.tokens for record in tokenized)
+    bins = microbatches(tokenized, min(tokens_per_microbatch, max(fair_share, longest)))
+    by_rank: list[list[list[int]]] = [[] for _ in range(processes)]
     loads = [0] * processes
-    for part in sorted(bins, key=load, reverse=True):
+    for part in sorted(bins, key=count_tokens, reverse=True):
         owner = loads.index(min(loads))
-        shares[owner].append(part)
-        loads[owner] += load(part)
+        by_rank[owner].append(part)
+        loads[owner] += count_tokens(part)
     shortest = min(range(len(tokenized)), key=lambda i: tokenized[i].tokens)
-    own, most = shares[rank], max(map(len, shares))
-    return [(part, False) for part in own] + [([shortest], True)] * (most - len(own))
+    idle_count = max(map(len, by_rank)) - len(by_rank[rank])
+    return [(part, False) for part in by_rank[rank]] + [([shortest], True)] * idle_count

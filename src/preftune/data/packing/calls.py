@@ -1,4 +1,4 @@
-"""Finds the tool calls in what a model wrote."""
+"""Parsing of tool calls (function calling) in model output."""
 
 from __future__ import annotations
 
@@ -28,39 +28,43 @@ class Call:
 
 
 def calls_in(text: str, tools: Tools = ()) -> tuple[str, list[Call]]:
-    """The text before the first tool call, and all calls; thoughts are left out.
+    """Return the text before the first tool call, and all calls. Reasoning is removed.
 
-    Two forms are read: JSON with `name` and `arguments` (Qwen, SmolLM3, Mistral) or `parameters` (Llama), and `<function=name>` with
-    `<parameter=name>` (Qwen3-Coder, Qwen3.5), whose values get the types that `tools` say.
+    Two formats are parsed: JSON with `name` and `arguments` (Qwen, SmolLM3, Mistral) or `parameters` (Llama), and
+    `<function=name>` with `<parameter=name>` (Qwen3-Coder, Qwen3.5), whose values are typed by the schemas in `tools`.
     """
-    said = text.rpartition("</think>")[2]
-    if matches := list(_FUNCTION.finditer(said)):
+    answer = text.rpartition("</think>")[2]
+    if matches := list(_FUNCTION.finditer(answer)):
         calls = [Call(match[1], _typed(_PARAMETER.findall(match[2]), match[1], tools)) for match in matches]
-        return said[: matches[0].start()].strip(), calls
+        return answer[: matches[0].start()].strip(), calls
     calls = []
-    first = at = 0
-    while (at := said.find("{", at)) >= 0:
-        call, end = _json_call(said, at)
+    first_call_start = 0
+    start = answer.find("{")
+    while start >= 0:
+        call, end = _json_call(answer, start)
         if call is not None:
-            first = first if calls else at
+            if not calls:
+                first_call_start = start
             calls.append(call)
-        at = end
-    return (_OPENING.sub("", said[:first]) if calls else said).strip(), calls
+        start = answer.find("{", end)
+    if calls:
+        answer = _OPENING.sub("", answer[:first_call_start])
+    return answer.strip(), calls
 
 
 def before_calls(text: str) -> str:
-    """The part of an unfinished text that is surely no call: the text before whatever may begin one."""
+    """Return the prefix of a partial response that cannot be part of a tool call."""
     return _BEGINS.split(text, maxsplit=1)[0].rstrip()
 
 
 def require_readable_calls(template: Template, tools: Tools) -> None:
-    """Raise UserError unless the chat template shows tools, and has calls in a form that `calls_in` reads."""
-    question, call = [Message("user", "Hi")], Call("preftune0call", {"preftune0name": "preftune0value"})
-    asked = {"type": "function", "function": {"name": call.name, "arguments": call.arguments}, "id": "preftune0"}
+    """Raise `UserError` unless the chat template renders tools, and calls in a format that can be parsed."""
+    question = [Message("user", "Hi")]
+    call = Call("preftune0call", {"preftune0name": "preftune0value"})
+    probe = {"type": "function", "function": {"name": call.name, "arguments": call.arguments}, "id": "preftune0"}
     try:
-        written = template.response(
-            template.prompt(question, tools), question, tools, Response("", extra={"tool_calls": [asked]})
-        )
+        prompt = template.prompt(question, tools)
+        written = template.response(prompt, question, tools, Response("", extra={"tool_calls": [probe]}))
     except Refused as refused:
         fix = "Use a model that was trained with tools."
         raise UserError("the model's chat template has no tools", where="tools", fix=fix) from refused
@@ -68,31 +72,36 @@ def require_readable_calls(template: Template, tools: Tools) -> None:
         raise UserError("this model writes tool calls in a form that is not known here", where="tools")
 
 
-def _json_call(text: str, at: int) -> tuple[Call | None, int]:
-    """The call whose JSON begins here, if one does, and where to look for the next."""
+def _json_call(text: str, start: int) -> tuple[Call | None, int]:
+    """Return the call whose JSON begins at `start`, if any, and the position from which to search for the next."""
     try:
-        value, end = _JSON.raw_decode(text, at)
+        value, end = _JSON.raw_decode(text, start)
     except (ValueError, RecursionError):
-        return None, at + 1
+        return None, start + 1
     arguments = value.get("arguments", value.get("parameters"))
     if isinstance(arguments, str):
         arguments = _or_text(arguments)
     if not isinstance(value.get("name"), str) or not isinstance(arguments, dict):
-        return None, at + 1
+        return None, start + 1
     return Call(value["name"], arguments), end
 
 
 def _typed(pairs: Sequence[tuple[str, str]], name: str, tools: Tools) -> dict[str, Any]:
-    """Arguments given as text, as the tool takes them: everything but texts is JSON."""
-    functions = [tool.get("function", tool) for tool in tools]
-    known: dict[str, Any] = next(
-        (one.get("parameters", {}).get("properties", {}) for one in functions if one.get("name") == name), {}
-    )
-    return {key: value if known.get(key, {}).get("type") == "string" else _or_text(value) for key, value in pairs}
+    """Convert textual arguments by the tool's schema: everything but strings is parsed as JSON."""
+    properties: dict[str, Any] = {}
+    for function in [tool.get("function", tool) for tool in tools]:
+        if function.get("name") == name:
+            properties = function.get("parameters", {}).get("properties", {})
+            break
+    arguments = {}
+    for key, value in pairs:
+        is_string = properties.get(key, {}).get("type") == "string"
+        arguments[key] = value if is_string else _or_text(value)
+    return arguments
 
 
 def _or_text(value: str) -> Any:
-    """The JSON value, or the text itself if it is none."""
+    """Parse JSON, or return the text unchanged if it is invalid."""
     try:
         return json.loads(value)
     except (ValueError, RecursionError):

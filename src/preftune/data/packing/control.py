@@ -1,4 +1,4 @@
-"""Control tokens, such as `<|im_end|>`, belong to the chat template. In the text of a message the same characters are ordinary text."""
+"""Escaping of control tokens such as `<|im_end|>`: only the chat template emits them, in messages they are text."""
 
 from __future__ import annotations
 
@@ -15,33 +15,32 @@ from preftune.errors import UserError
 class ControlTokens:
     """Encodes rendered chats so that no message can end its turn or open another one.
 
-    `hide` is called on the text of each message before the template renders it, `encode` on the rendered text. A text in which nothing
-    was hidden gives the tokenizer's own ids.
+    Call `hide` on each message before the template renders it, and `encode` on the rendered text. A text in which
+    nothing was hidden is encoded by the original tokenizer.
 
-    For the others there is a copy of the tokenizer in which every control token has a random name. The tokens that the template wrote are
-    renamed too, and the copy reads what was hidden as ordinary text. So both kinds of text are split and merged as the tokenizer always
-    does it.
+    Other texts are encoded by a copy of the tokenizer in which every control token has a random name. The tokens that
+    the template wrote are renamed too, so the copy reads the hidden ones as ordinary text, and splits and merges
+    everything as the original does.
     """
 
     def __init__(self, tokenizer: Any, tokens: Iterable[str]) -> None:
         self.tokenizer = tokenizer
-        self.tokens = sorted(
-            tokens, key=lambda token: (-len(token), token)
-        )  # a longer token goes before one that it begins with
+        # Longest first, so that a token is matched before any token that is its prefix.
+        self.tokens = sorted(tokens, key=lambda token: (-len(token), token))
         self._control = re.compile("|".join(map(re.escape, self.tokens)) or r"(?!)")
         self._key = secrets.token_hex(8)  # random, so that no text can contain a name
         self._hidden = re.compile(rf"\({self._key}:(\d+)\)")
 
     def hide(self, text: str) -> str:
-        """The text of a message with a placeholder for each control token in it."""
+        """Replace each control token in a message with a placeholder."""
         return self._control.sub(lambda match: f"({self._key}:{self.tokens.index(match[0])})", text)
 
     def show(self, text: str) -> str:
-        """The text with what `hide` replaced."""
+        """Restore the control tokens that `hide` replaced."""
         return self._hidden.sub(lambda match: self.tokens[int(match[1])], text)
 
     def encode(self, text: str) -> list[int]:
-        """Token ids of a rendered text. Raises UserError if something is hidden in it and the tokenizer has no fast version."""
+        """Tokenize a rendered text. Raises `UserError` if it has hidden tokens and the tokenizer is not a fast one."""
         if self._key not in text:
             return list(self.tokenizer(text, add_special_tokens=False).input_ids)
         renamed = self._control.sub(lambda match: self._name(match[0]), text)
@@ -53,7 +52,7 @@ class ControlTokens:
 
     @cached_property
     def _copy(self) -> tuple[Any, dict[int, int]]:
-        """The tokenizer with renamed control tokens, and the id in the tokenizer of each of its added tokens."""
+        """The tokenizer with renamed control tokens, and a map from its added tokens' ids to the original ids."""
         from tokenizers import Tokenizer
 
         if not getattr(self.tokenizer, "is_fast", False):
@@ -78,6 +77,9 @@ class ControlTokens:
         if model.get("unk_token"):
             model["unk_token"] = names.get(model["unk_token"], model["unk_token"])
         copy = Tokenizer.from_str(json.dumps(state))
-        return copy, {
-            number: index for token, index in added.items() if (number := copy.token_to_id(token)) is not None
-        }
+        original_ids = {}
+        for token, original_id in added.items():
+            copy_id = copy.token_to_id(token)
+            if copy_id is not None:
+                original_ids[copy_id] = original_id
+        return copy, original_ids

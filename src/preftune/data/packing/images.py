@@ -1,4 +1,4 @@
-"""Images of prompts as a model reads them. Its `transformers` processor says which tokens and which numbers an image becomes."""
+"""Image inputs of vision-language models. The `transformers` processor turns an image into tokens and pixel values."""
 
 from __future__ import annotations
 
@@ -20,10 +20,11 @@ from preftune.language import t
 
 
 class _Noting:
-    """The tokenizer of a processor. It notes the text that it gets: the prompt with all tokens of its images."""
+    """Wraps a processor's tokenizer to record its input: the prompt with the image tokens expanded."""
 
     def __init__(self, tokenizer: Any) -> None:
-        self.tokenizer, self.text = tokenizer, ""
+        self.tokenizer = tokenizer
+        self.text = ""
 
     def __call__(self, text: Any = None, **options: Any) -> Any:
         self.text = text if isinstance(text, str) else text[0]
@@ -34,29 +35,29 @@ class _Noting:
 
 
 class ImageReader:
-    """Reads images with the processor of a model."""
+    """Runs a model's processor on the images of a prompt."""
 
     def __init__(self, processor: Any) -> None:
         self.processor = processor
         self.expanded = lru_cache(2**16)(lambda text, images: self.read(text, images)[0])
-        """The text alone: a run asks for it several times."""
+        """Return only the expanded text. Cached, because a run asks for it several times."""
         self.token_ids = torch.tensor(
             [int(token) for token in processor.image_token_ids if token is not None], dtype=torch.long
         )
 
     def read(self, text: str, images: Sequence[str]) -> tuple[str, dict[str, Tensor]]:
-        """The text with all tokens of its images, and what the processor makes of both. Raises UserError, also for a broken image."""
-        processor, opened = copy.copy(self.processor), [open_image(image) for image in images]
-        processor.tokenizer = noting = _Noting(self.processor.tokenizer)
+        """Return the text with image tokens expanded, and the processor's tensors. Raises `UserError` on failure."""
+        processor = copy.copy(self.processor)
+        opened = [open_image(image) for image in images]
+        recorder = _Noting(self.processor.tokenizer)
+        processor.tokenizer = recorder
         try:
-            made = processor(text=[text], images=[opened], return_tensors="pt")
+            inputs = processor(text=[text], images=[opened], return_tensors="pt")
         except (ValueError, IndexError, StopIteration) as error:
-            what = t(
-                "the model's processor refuses the images of a prompt: {error}",
-                str(error).partition("\n")[0] or type(error).__name__,
-            )
+            reason = str(error).partition("\n")[0] or type(error).__name__
+            what = t("the model's processor refuses the images of a prompt: {error}", reason)
             raise UserError(what, fix="The chat template must write each image: use the model's own.") from error
-        return noting.text, {name: value for name, value in made.items() if isinstance(value, Tensor)}
+        return recorder.text, {name: value for name, value in inputs.items() if isinstance(value, Tensor)}
 
 
 class PromptTokens(list[int]):
@@ -68,7 +69,7 @@ class PromptTokens(list[int]):
 
 
 def images_of(prompt: Sequence[int]) -> PromptImages | None:
-    """The images of a prompt that `ChatTokenizer.encode_prompt` gave."""
+    """Return the images of a prompt from `ChatTokenizer.encode_prompt`."""
     return getattr(prompt, "images", None)
 
 
@@ -77,9 +78,9 @@ _OF_TOKENS = ("input_ids", "attention_mask", "token_type_ids", "mm_token_type_id
 
 @dataclass(frozen=True)
 class PromptImages:
-    """The images of a prompt: files or `data:` addresses, which are opened again for each batch. `text` is what the chat template wrote.
+    """The images of a prompt, as paths or `data:` URLs that are loaded again for each batch.
 
-    `turns` are those of the prompt.
+    `text` is the rendered prompt, and `turns` are its turns.
     """
 
     reader: ImageReader
@@ -88,61 +89,74 @@ class PromptImages:
     turns: tuple[Message, ...] = ()
 
     def tensors(self) -> dict[str, Tensor]:
-        """What the model reads of them."""
-        made = self.reader.read(self.text, self.files)[1]
-        return {name: value for name, value in made.items() if name not in _OF_TOKENS}
+        """Return the model's image inputs."""
+        inputs = self.reader.read(self.text, self.files)[1]
+        return {name: value for name, value in inputs.items() if name not in _OF_TOKENS}
 
 
 def files_hash(prompts: Iterable[PromptImages | None]) -> dict[str, str]:
-    """SHA-256 of all image files of these prompts; nothing if there are none. Images in the data itself are not among them."""
-    files = {file for images in prompts if images is not None for file in images.files if not file.startswith("data:")}
-    each = "".join(hashlib.sha256(read_image(file)).hexdigest() for file in sorted(files))
-    return {"images": hashlib.sha256(each.encode()).hexdigest()} if files else {}
+    """Return one SHA-256 over the prompts' image files, or an empty dict without any. Inline images are skipped."""
+    files: set[str] = set()
+    for images in prompts:
+        if images is not None:
+            files.update(file for file in images.files if not file.startswith("data:"))
+    if not files:
+        return {}
+    hashes = "".join(hashlib.sha256(read_image(file)).hexdigest() for file in sorted(files))
+    return {"images": hashlib.sha256(hashes.encode()).hexdigest()}
 
 
 @dataclass(frozen=True)
 class BatchImages:
-    """What a model reads of the images of a batch, for each of its records."""
+    """The model's image inputs for each record of a batch."""
 
     records: tuple[Mapping[str, Tensor], ...]
     token_ids: Tensor
-    """The ids that stand for images."""
+    """The ids of image tokens."""
     prompts: tuple[PromptImages | None, ...]
-    """What they were made of."""
+    """The source images of each record."""
 
     @classmethod
     def of(cls, prompts: Sequence[PromptImages | None]) -> BatchImages | None:
-        """The images of these prompts; None if there are none."""
+        """Process the images of these prompts. Returns None if there are none."""
         reader = next((images.reader for images in prompts if images is not None), None)
         if reader is None:
             return None
-        return cls(tuple({} if one is None else one.tensors() for one in prompts), reader.token_ids, tuple(prompts))
+        records = tuple({} if images is None else images.tensors() for images in prompts)
+        return cls(records, reader.token_ids, tuple(prompts))
 
     def to(self, device: torch.device | str) -> BatchImages:
-        """The same on a device."""
-        records = tuple(
-            {name: value.to(device, non_blocking=True) for name, value in record.items()} for record in self.records
-        )
-        return replace(self, records=records, token_ids=self.token_ids.to(device))
+        """Move the tensors to a device."""
+        records = []
+        for record in self.records:
+            records.append({name: value.to(device, non_blocking=True) for name, value in record.items()})
+        return replace(self, records=tuple(records), token_ids=self.token_ids.to(device))
 
     def part(self, indices: Sequence[int]) -> BatchImages | None:
-        """Those of some records."""
+        """Select the inputs of some records. Returns None if they have no images."""
         records = tuple(self.records[index] for index in indices)
         return replace(self, records=records) if any(records) else None
 
     def joined(self, times: Sequence[int], names: Sequence[str] = ()) -> dict[str, Tensor]:
-        """The arguments of the model, those of each record so often, as the processor joins them: with zeros where others are larger.
+        """Return the model's keyword arguments, with record i repeated `times[i]` times.
 
-        Only these `names`, if there are any.
+        Tensors are zero-padded and concatenated as the processor does it. If `names` is given, only those are returned.
         """
-        rows = [record for record, count in zip(self.records, times, strict=True) for _ in range(count)]
-        known = dict.fromkeys(name for row in rows for name in row if not names or name in names)
-        return {name: _joined([row[name] for row in rows if name in row]) for name in known}
+        by_name: dict[str, list[Tensor]] = {}
+        for record, count in zip(self.records, times, strict=True):
+            for name, tensor in record.items():
+                if count > 0 and (not names or name in names):
+                    by_name.setdefault(name, []).extend([tensor] * count)
+        return {name: _joined(tensors) for name, tensors in by_name.items()}
 
 
 def _joined(tensors: Sequence[Tensor]) -> Tensor:
-    largest = [max(sizes) for sizes in zip(*(tensor.shape[1:] for tensor in tensors), strict=True)]
-    room = lambda tensor: [
-        n for size, most in zip(reversed(tensor.shape[1:]), reversed(largest)) for n in (0, most - size)
-    ]
-    return torch.cat([F.pad(tensor, room(tensor)) for tensor in tensors])
+    shapes = [tensor.shape[1:] for tensor in tensors]
+    largest = [max(sizes) for sizes in zip(*shapes, strict=True)]
+    padded = []
+    for tensor in tensors:
+        padding = []
+        for size, target in zip(reversed(tensor.shape[1:]), reversed(largest)):
+            padding += [0, target - size]
+        padded.append(F.pad(tensor, padding))
+    return torch.cat(padded)

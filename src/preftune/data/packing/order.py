@@ -1,4 +1,4 @@
-"""The order in which records are seen: a permutation that is a pure function of seed and epoch, and a cursor that can be saved."""
+"""Deterministic, resumable shuffling: the order depends only on seed and epoch, and a cursor can be checkpointed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 
 
 def permutation(count: int, seed: int, epoch: int) -> np.ndarray:
-    """[count] the order of records in this epoch; the same on every machine."""
+    """Return the [count] order of records in this epoch. It is the same on every machine."""
     return np.random.Generator(np.random.PCG64(np.random.SeedSequence([seed, epoch]))).permutation(count)
 
 
@@ -24,17 +24,23 @@ class Cursor:
 def steps(
     count: int, prompts_per_step: int, epochs: int, seed: int, start: Cursor | None = None
 ) -> Iterator[tuple[np.ndarray, Cursor]]:
-    """Record indices of each step, and the cursor after it. The last step of an epoch may be smaller; no record is skipped or repeated."""
+    """Yield each step's record indices and the cursor after it.
+
+    The last step of an epoch may be smaller. No record is skipped or repeated.
+    """
     cursor = start or Cursor()
     for epoch in range(cursor.epoch, epochs):
         order = permutation(count, seed, epoch)
-        at = cursor.taken if epoch == cursor.epoch else 0
-        while at < count:
-            chosen = order[at : at + prompts_per_step]
-            at += len(chosen)
-            yield chosen, (Cursor(epoch, at) if at < count else Cursor(epoch + 1, 0))
+        taken = cursor.taken if epoch == cursor.epoch else 0
+        while taken < count:
+            chosen = order[taken : taken + prompts_per_step]
+            taken += len(chosen)
+            if taken < count:
+                yield chosen, Cursor(epoch, taken)
+            else:
+                yield chosen, Cursor(epoch + 1, 0)
 
 
 def steps_per_epoch(count: int, prompts_per_step: int) -> int:
-    """Optimizer steps in one pass over the data."""
+    """Return the number of optimizer steps in one pass over the data."""
     return -(-count // prompts_per_step)

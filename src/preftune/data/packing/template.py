@@ -1,4 +1,4 @@
-"""The text that a model's chat template writes for a conversation, with tools and tool calls."""
+"""Chat template rendering, including tools, tool calls and reasoning, and probes of what a template supports."""
 
 from __future__ import annotations
 
@@ -17,32 +17,35 @@ from preftune.language import t
 Tools = Sequence[Mapping[str, Any]]
 
 PLAIN = (
-    "{% for m in messages %}{{ '\n\n' ~ {'user': 'Human', 'assistant': 'Assistant'}.get(m.role, m.role | title) ~ ': ' ~ m.content }}"
+    "{% for m in messages %}"
+    "{{ '\n\n' ~ {'user': 'Human', 'assistant': 'Assistant'}.get(m.role, m.role | title) ~ ': ' ~ m.content }}"
     "{% endfor %}{% if add_generation_prompt %}{{ '\n\nAssistant:' }}{% endif %}"
 )
 """The chat template for models that have none."""
 
 TEXT = "{% for m in messages %}{{ m.content }}{% endfor %}"
-"""That of a model that has learned to go on with a text."""
+"""The chat template of a model trained for text completion."""
 
 JOIN_SYSTEM = (
-    "{% if messages | length > 1 and messages[0].role == 'system' and messages[1].role == 'user' and messages[0].content is string "
-    "and messages[1].content is string %}{% set messages = [dict(messages[1], content=messages[0].content ~ '\n\n' ~ messages[1].content)] "
+    "{% if messages | length > 1 and messages[0].role == 'system' and messages[1].role == 'user' "
+    "and messages[0].content is string and messages[1].content is string %}"
+    "{% set messages = [dict(messages[1], content=messages[0].content ~ '\n\n' ~ messages[1].content)] "
     "+ messages[2:] %}{% endif %}"
 )
-"""Before a chat template: puts a system turn in front of the text of the first user turn."""
+"""Template prefix that merges a system turn into the first user turn."""
 
 OWN_SYSTEM = (
     "{{% if messages and messages[0].role != 'system' %}}"
     "{{% set messages = [{{'role': 'system', 'content': {text}}}] + messages %}}{{% endif %}}"
 )
-"""Before a chat template: begins a conversation without a system turn with this one."""
+"""Template prefix that adds a default system turn to conversations without one."""
 
 ENDING = (
-    "{{% set whole %}}{template}{{% endset %}}{{% if add_generation_prompt or messages[-1].role != 'assistant' %}}{{{{ whole }}}}"
+    "{{% set whole %}}{template}{{% endset %}}"
+    "{{% if add_generation_prompt or messages[-1].role != 'assistant' %}}{{{{ whole }}}}"
     "{{% else %}}{{{{ {answered} }}}}{{% endif %}}"
 )
-"""Around a chat template: writes a conversation that ends with an answer as `answered` says."""
+"""Template wrapper that renders a conversation ending with an answer as the Jinja expression `answered`."""
 
 _REASONING = ("reasoning_content", "thinking")
 _TOOL, _CALL, _THOUGHT, _SYSTEM = "preftune0tool", "preftune0call", "preftune0thought", "preftune0system"
@@ -51,12 +54,12 @@ _FIX = "Use a model whose template has them, or name a template file: chat_templ
 
 
 def _more(turn: Message) -> dict[str, Any]:
-    """What the template reads beside text and images."""
+    """Return the turn's extra fields that are passed to the template."""
     return {name: value for name, value in turn.extra.items() if name not in (IMAGES, FACTS)}
 
 
 def writes_parts_alone(tokenizer: Any) -> bool:
-    """Whether the chat template writes the text of a turn only where it is in a list of parts, as some vision-language models have it."""
+    """Return whether the chat template renders text only from content parts, as some vision-language models' do."""
 
     def writes(content: Any) -> bool:
         try:
@@ -68,135 +71,143 @@ def writes_parts_alone(tokenizer: Any) -> bool:
 
 
 class Refused(Exception):
-    """The chat template cannot write this conversation."""
+    """The chat template cannot render this conversation."""
 
     def __init__(self, why: object, fix: str = "", turns: Sequence[Message] = ()) -> None:
-        self.why, self.fix, self.turns = str(why) or type(why).__name__, fix, turns
+        self.why = str(why) or type(why).__name__
+        self.fix = fix
+        self.turns = turns
         super().__init__(self.why)
 
 
 class Template:
-    """The chat template of a tokenizer, or `PLAIN` if it has none. `hide` replaces the control tokens in the text of a message."""
+    """A tokenizer's chat template, or `PLAIN_CHAT_TEMPLATE` if it has none. `hide` escapes control tokens."""
 
     def __init__(self, tokenizer: Any, hide: Callable[[str], str]) -> None:
-        self.tokenizer, self.hide = tokenizer, hide
+        self.tokenizer = tokenizer
+        self.hide = hide
         self.in_parts = writes_parts_alone(tokenizer)
         self.shows_reasoning = cache(self._shows_reasoning)
 
     def prompt(self, turns: Sequence[Message], tools: Tools = (), *, thinking: bool = False) -> str:
-        """The text up to where the next response begins; with `thinking` that of a model that is asked to think, if it can be.
+        """Render the turns with the generation prompt. `thinking` enables reasoning if the template supports it.
 
-        Raises Refused for a conversation that the template cannot write.
+        Raises `ChatTemplateError` for a conversation that the template cannot render.
         """
         if tools and not self.shows_tools:
             raise Refused("the record has tools, and the model's chat template does not show tools", _FIX)
         if any("tool_calls" in turn.extra for turn in turns):
             self._require_calls()
-        return self._write(turns, tools, cue=True, **({"enable_thinking": True, "thinking": True} if thinking else {}))
+        if thinking:
+            return self._write(turns, tools, cue=True, enable_thinking=True, thinking=True)
+        return self._write(turns, tools, cue=True)
 
     def after_answer(self, turns: Sequence[Message], ends: Iterable[str]) -> str:
-        """The text from behind an answer and its end-of-turn token (one of `ends`) to where the next answer begins, with `turns` between.
+        """Render `turns` from after an answer's end-of-turn token (one of `ends`) to the start of the next answer.
 
-        It depends on these turns alone. A template that leaves out the results of tools gets them as user turns. Raises Refused.
+        The text depends on these turns alone. A template that omits tool results gets them as user turns. Raises
+        `ChatTemplateError`.
         """
         if not self._shows_results:
             turns = [Message("user", turn.content) if turn.role == "tool" else turn for turn in turns]
         before, shown, _ = self._behind_answer([replace(turns[0], content=_TOOL), *turns[1:]]).partition(_TOOL)
         if not shown:
             raise Refused(t("the chat template writes no {role} turn behind an answer", turns[0].role), _FIX)
-        return self._behind_answer(turns)[
-            min((before.find(end) + len(end) for end in ends if end in before), default=0) :
-        ]
+        start = min((before.find(end) + len(end) for end in ends if end in before), default=0)
+        return self._behind_answer(turns)[start:]
 
     def _behind_answer(self, turns: Sequence[Message]) -> str:
-        """What follows the text of an answer: it calls the tools whose results are among `turns`, if the template shows calls."""
-        results = [turn.extra for turn in turns if turn.role == "tool"] if self.shows_calls else []
-        call = lambda extra: {"name": extra.get("name", _CALL), "arguments": {_SAID: _SAID}}
-        calls = [
-            {"id": extra.get("tool_call_id", "preftune0"), "type": "function", "function": call(extra)}
-            for extra in results
-        ]
+        """Render what follows a dummy answer, which calls the tools whose results are in `turns` if calls render."""
+        calls = []
+        if self.shows_calls:
+            for turn in turns:
+                if turn.role == "tool":
+                    function = {"name": turn.extra.get("name", _CALL), "arguments": {_SAID: _SAID}}
+                    call_id = turn.extra.get("tool_call_id", "preftune0")
+                    calls.append({"id": call_id, "type": "function", "function": function})
         answer = Message("assistant", "", {"tool_calls": calls}) if calls else Message("assistant", _SAID)
-        _, answered, behind = self._write([Message("user", "Hi"), answer, *turns], (), cue=True).rpartition(_SAID)
+        _, answered, after = self._write([Message("user", "Hi"), answer, *turns], (), cue=True).rpartition(_SAID)
         if not answered:
             raise Refused("the chat template leaves out or changes an answer that other turns follow", _FIX)
-        return behind
+        return after
 
     @property
     def takes_system(self) -> bool:
-        """Whether the text of a system turn is in what the template writes."""
+        """Whether the template renders system turns."""
         try:
             return _SYSTEM in self._write([Message("system", _SYSTEM), Message("user", "Hi")], (), cue=True)
         except Refused:
             return False
 
     def join_system(self) -> None:
-        """Let the template write a system turn at the start of the first user turn, also when the saved model uses it."""
+        """Patch the template to merge a system turn into the first user turn. The patch is saved with the model."""
         self._put_before(JOIN_SYSTEM)
 
     def begin_with(self, system: str) -> None:
-        """Let the template write this system turn where a conversation has none, also when other programs use the saved model."""
+        """Patch the template to use this system prompt if a conversation has none. The patch is saved too."""
         if not self.takes_system:
             self.join_system()
         self._put_before(OWN_SYSTEM.format(text=json.dumps(system, ensure_ascii=False)))
 
     def _put_before(self, start: str) -> None:
-        own = self.tokenizer.chat_template or PLAIN
-        self.tokenizer.chat_template = (
-            {name: start + text for name, text in own.items()} if isinstance(own, dict) else start + own
-        )
+        current = self.tokenizer.chat_template or PLAIN
+        if isinstance(current, dict):
+            self.tokenizer.chat_template = {name: start + text for name, text in current.items()}
+        else:
+            self.tokenizer.chat_template = start + current
 
     def spoken(self, response: Response) -> Response:
-        """The response with its reasoning in its text, if the template leaves reasoning out."""
+        """Move a response's reasoning into its text if the template would omit it."""
         hidden = [key for key in _REASONING if response.extra.get(key) and not self.shows_reasoning(key)]
         if not hidden or "tool_calls" in response.extra:
             return response
         text = thoughts.as_text(str(response.extra[hidden[0]]), response.text)
-        return replace(
-            response, text=text, extra={key: value for key, value in response.extra.items() if key not in hidden}
-        )
+        extra = {key: value for key, value in response.extra.items() if key not in hidden}
+        return replace(response, text=text, extra=extra)
 
     def writes(self, response: Response) -> bool:
-        """Whether the response is more than its text, so that only the template can write it."""
+        """Return whether the response has tool calls or separate reasoning, which only the template can render."""
         return "tool_calls" in response.extra or any(response.extra.get(key) for key in _REASONING)
 
     def response(self, prompt: str, turns: str | Sequence[Message], tools: Tools, response: Response) -> str:
-        """What the template writes for a response behind `prompt`, which is the text of `turns`, with its end-of-turn token."""
+        """Render a response with its end-of-turn token as the continuation of `prompt`, the rendered `turns`."""
         if "tool_calls" in response.extra:
             self._require_calls()
         if isinstance(turns, str):
             raise Refused(
                 "a response with a tool call or reasoning needs a prompt of messages", "Write the prompt as messages."
             )
-        whole = self._write([*turns, Message("assistant", response.text, response.extra)], tools, cue=False)
-        same = next((at for at, (a, b) in enumerate(zip(prompt, whole)) if a != b), min(len(prompt), len(whole)))
-        # only the cue for the response may differ: some templates open a thought there that they leave out in the history
-        if same < len(prompt) and same < len(self._write(turns, tools, cue=False)):
+        full = self._write([*turns, Message("assistant", response.text, response.extra)], tools, cue=False)
+        differences = (index for index, (a, b) in enumerate(zip(prompt, full)) if a != b)
+        common = next(differences, min(len(prompt), len(full)))
+        # Only the generation prompt may differ: some templates open a reasoning block there but not in the history.
+        if common < len(prompt) and common < len(self._write(turns, tools, cue=False)):
             raise Refused(
                 "the chat template changes the prompt when a response with a tool call or reasoning follows", _FIX
             )
-        return thoughts.behind(prompt, whole[same:].rstrip(), finished=True)
+        return thoughts.behind(prompt, full[common:].rstrip(), finished=True)
 
     def error(self, refused: Refused) -> UserError:
-        """The refusal in words: which turn it is about, and what helps."""
-        at = self.refused_turn(refused)
-        if at is None:
+        """Convert a template error to a `UserError` that names the turn and the fix."""
+        index = self.refused_turn(refused)
+        if index is None:
             return UserError(refused.why, fix=refused.fix)
         turns = refused.turns
-        joins = turns[at].role == "system" and at == 0 and len(turns) > 1 and turns[1].role == "user"
-        fix = (
-            "Add --system join to put the text of the system turn into the first user turn."
-            if joins
-            else "Check the order of the turns."
-        )
-        return UserError(
-            t("the chat template refuses turn {turn} ({role}): {why}", at + 1, turns[at].role, refused.why), fix=fix
-        )
+        fix = "Check the order of the turns."
+        if turns[index].role == "system" and index == 0 and len(turns) > 1 and turns[1].role == "user":
+            fix = "Add --system join to put the text of the system turn into the first user turn."
+        what = t("the chat template refuses turn {turn} ({role}): {why}", index + 1, turns[index].role, refused.why)
+        return UserError(what, fix=fix)
 
     def refused_turn(self, refused: Refused) -> int | None:
-        """Index of the first turn that the template does not take, if that is the reason."""
+        """Return the index of the first turn that the template rejects, or None if no turn is the cause."""
         turns = refused.turns
-        return next((n for n in range(len(turns) - 1, 0, -1) if self._takes(turns[:n])), 0) if turns else None
+        if not turns:
+            return None
+        for count in range(len(turns) - 1, 0, -1):
+            if self._takes(turns[:count]):
+                return count
+        return 0
 
     def _takes(self, turns: Sequence[Message]) -> bool:
         try:
@@ -207,27 +218,30 @@ class Template:
 
     def _write(self, turns: Sequence[Message], tools: Tools, *, cue: bool, **options: Any) -> str:
         messages = [self._hidden({"role": turn.role, "content": self.content(turn), **_more(turn)}) for turn in turns]
-        described, plain = self._hidden(list(tools)) or None, None if self.tokenizer.chat_template else PLAIN
+        schemas = self._hidden(list(tools)) or None
+        fallback = None if self.tokenizer.chat_template else PLAIN
         try:
-            options |= {"tools": described, "chat_template": plain, "tokenize": False, "add_generation_prompt": cue}
+            options |= {"tools": schemas, "chat_template": fallback, "tokenize": False, "add_generation_prompt": cue}
             text = self.tokenizer.apply_chat_template(messages, **options)
         except Exception as error:  # templates raise errors of many kinds for what they don't know
             raise Refused(error, turns=turns) from error
         return str(text)
 
     def content(self, turn: Message) -> str | list[dict[str, str]]:
-        """The text of a turn, or its parts where it has images or the template takes nothing else."""
+        """Return a turn's text, or its content parts if it has images or the template requires parts."""
         return parts(turn) if self.in_parts or turn.extra.get(IMAGES) else turn.content
 
     def _hidden(self, value: Any) -> Any:
-        """The value with control tokens hidden in all its texts."""
+        """Escape the control tokens in every string of a nested value."""
         if isinstance(value, str):
             return self.hide(value)
         if isinstance(value, Mapping):
             return {self.hide(name): self._hidden(inner) for name, inner in value.items()}
-        return [self._hidden(inner) for inner in value] if isinstance(value, list | tuple) else value
+        if isinstance(value, list | tuple):
+            return [self._hidden(inner) for inner in value]
+        return value
 
-    # --- what the template can write --------------------------------------------------------------------------------------------
+    # Probes of what the template can render.
 
     def _require_calls(self) -> None:
         if not self.shows_calls:
@@ -235,13 +249,13 @@ class Template:
 
     @cached_property
     def shows_tools(self) -> bool:
-        """Whether it writes what tools there are."""
+        """Whether the template renders tool definitions."""
         tool = {"name": _TOOL, "description": "", "parameters": {"type": "object", "properties": {}}}
         return self._shows(_TOOL, [], [{"type": "function", "function": tool}])
 
     @cached_property
     def shows_calls(self) -> bool:
-        """Whether it writes calls of tools."""
+        """Whether the template renders tool calls."""
         call = {"id": "preftune0", "type": "function", "function": {"name": _CALL, "arguments": {}}}
         return self._shows(_CALL, [Message("assistant", "", {"tool_calls": [call]})], [])
 
@@ -256,7 +270,7 @@ class Template:
         return self._shows(_THOUGHT, [Message("assistant", "Hi", {key: _THOUGHT})], [])
 
     def _shows(self, name: str, turns: list[Message], tools: Tools) -> bool:
-        """Whether the name is in what the template writes."""
+        """Return whether the marker `name` appears in the rendered conversation."""
         try:
             return name in self._write([Message("user", "Hi"), *turns], tools, cue=False)
         except Refused:

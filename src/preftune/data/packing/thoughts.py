@@ -1,6 +1,7 @@
-"""Thoughts in a response, `<think>...</think>`, behind a chat template that opens one itself.
+"""Reasoning blocks (`<think>...</think>`) in responses, for chat templates that open one themselves.
 
-DeepSeek-R1, QwQ and Qwen3-Thinking end the prompt with `<think>`. Others, as Qwen3.5, end it with an empty thought unless asked to think.
+DeepSeek-R1, QwQ and Qwen3-Thinking end the prompt with `<think>`. Others, such as Qwen3.5, end it with an empty
+reasoning block unless thinking is enabled.
 """
 
 from __future__ import annotations
@@ -15,47 +16,47 @@ _BEGINS = re.compile(rf"\s*(?:<{_NAME}>|\[{_NAME}\])", re.IGNORECASE)
 
 
 def is_tag(token: str) -> bool:
-    """Whether the token opens or closes a thought."""
+    """Return whether the token opens or closes a reasoning block."""
     return bool(_TAG.fullmatch(token))
 
 
 def first_tag(text: str) -> str:
-    """The tag with which a text begins; empty if it begins with none."""
+    """Return the reasoning tag at the start of a text, or an empty string."""
     tag = _TAG.match(text.lstrip())
     return tag[0] if tag else ""
 
 
 def _lacks_start(text: str) -> bool:
-    """Whether it is a response with a thought whose first tag stood in the prompt."""
+    """Return whether a response closes a reasoning block whose opening tag was in the prompt."""
     return "\n</think>\n" in text and "<think>" not in text
 
 
 def thinks(text: str) -> bool:
-    """Whether the response begins with a thought."""
+    """Return whether the response begins with reasoning."""
     return bool(_BEGINS.match(text) or _lacks_start(text))
 
 
 def ends_with_thought(prompt: str) -> bool:
-    """Whether the last thing in the prompt is a thought that is closed already."""
+    """Return whether the prompt ends with a closed reasoning block."""
     return bool(_CLOSED.search(prompt))
 
 
 def opened_by(prompt: str) -> str:
-    """The tag and space with which a prompt opens a thought at its end; empty if it opens none."""
+    """Return the opening reasoning tag and white space at the end of a prompt, or an empty string."""
     opened = _OPENED.search(prompt)
     return opened[0] if opened else ""
 
 
 def as_text(thought: str, answer: str) -> str:
-    """Both in one text, as most models write them."""
+    """Join reasoning and answer in the format that most models use."""
     return f"<think>\n{thought.strip()}\n</think>\n\n{answer}"
 
 
 def behind(prompt: str, text: str, *, finished: bool) -> str:
-    """The response `text` as it continues the prompt: a thought that the prompt has opened is not opened again.
+    """Adapt the response `text` to continue the prompt, so that a reasoning block is opened exactly once.
 
-    A finished response without a thought closes the empty one first: its answer would be a thought otherwise. A thought without its first
-    tag, as models whose prompt has it write them, gets one where the prompt has none.
+    If the prompt opens a block, a finished response without reasoning closes it first, or its answer would count as
+    reasoning. If the prompt opens none, reasoning that lacks its opening tag gets one.
     """
     opened = _OPENED.search(prompt)
     if opened is None:
@@ -65,4 +66,6 @@ def behind(prompt: str, text: str, *, finished: bool) -> str:
     if rest.startswith(tag):
         return rest.removeprefix(tag).removeprefix(space)
     close = f"{tag[0]}/{tag[1:]}"
-    return text if close in text or not finished else f"\n{close}\n\n{text}"
+    if close in text or not finished:
+        return text
+    return f"\n{close}\n\n{text}"

@@ -1,4 +1,4 @@
-"""A tokenised record, with what people or models said of its responses."""
+"""`TokenizedRecord`: the token ids of a prompt and its responses, with their annotations as arrays."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SCORE = "score"
 class TokenizedRecord:
     """A tokenised record: one prompt and N responses, each of which continues it.
 
-    A field that is None was given for no response.
+    A field is None if no response has a value for it.
     """
 
     id: str
@@ -37,12 +37,12 @@ class TokenizedRecord:
     scores: np.ndarray
     """[N] float64, higher is better, NaN where nothing orders the response."""
     preference: np.ndarray
-    """[N, N] float64: share of judgements by which i beats j: 1 and 0 for a strict pair, 0.5 twice for a split vote, 0 twice where nobody
-    preferred either."""
+    """[N, N] float64, share of annotations in which i beats j: 1 and 0 for a strict pair, 0.5 twice for a split vote,
+    0 twice if nobody preferred either."""
     reference_logprobs: np.ndarray | None = None
     """[N] float64, summed log-probabilities under the reference model, where they were computed in advance."""
     features: tuple[np.ndarray, ...] | None = None
-    """N arrays of [K_n, D]: what a frozen model gives a reward head to read of each response, where it was computed in advance."""
+    """N arrays of [K_n, D], precomputed hidden states of a frozen model for a reward head."""
     margin: np.ndarray | None = None
     """[N, N] float64, strength of the preference of i over j as annotators gave it, else 0."""
     labels: np.ndarray | None = None
@@ -56,72 +56,83 @@ class TokenizedRecord:
     loss_mask: tuple[np.ndarray, ...] | None = None
     """N arrays of [R_n] bool, True for tokens in the loss; None is all."""
     step_labels: tuple[np.ndarray, ...] | None = None
-    """N arrays of [R_n] float64: on the last token of each labelled step 1 right, 0 neutral, -1 wrong, or a probability; else NaN."""
+    """N arrays of [R_n] float64. On a step's last token: 1 right, 0 neutral, -1 wrong, or a probability; else NaN."""
     token_values: Mapping[str, tuple[np.ndarray, ...]] = field(default_factory=dict)
     """Name to N arrays with a number for each token in the loss (old log-probabilities, advantages, ...)."""
     teacher_prompt: np.ndarray | None = None
-    """What the method's teacher reads before the responses, where that is not `prompt`."""
+    """The teacher's prompt, if it differs from `prompt`."""
     images: PromptImages | None = None
     """The images in the prompt, if there are any."""
     source: str = ""
     meta: Mapping[str, Any] = field(default_factory=dict)
     """The other columns of the record."""
     numbers: Mapping[str, float] = field(default_factory=dict)
-    """Those of them that a loss reads."""
+    """The numeric columns that a loss reads."""
     selected: bool = False
     """Whether its response was selected as the best of several."""
 
     def loss_tokens(self, n: int) -> int:
-        """Tokens of response n that carry loss."""
+        """Count the tokens of response n that are in the loss."""
         return len(self.responses[n]) if self.loss_mask is None else int(self.loss_mask[n].sum())
 
     @property
     def opening(self) -> np.ndarray:
-        """What other prompts may share."""
+        """The prefix of the prompt that other prompts may share."""
         return opening(self.prompt, self.images)
 
     @property
     def tokens(self) -> int:
-        """Tokens this record puts in a packed row."""
-        return len(self.prompt) + sum(len(r) for r in self.responses)
+        """Number of tokens that this record puts in a packed row."""
+        return len(self.prompt) + sum(map(len, self.responses))
 
     @property
     def response_tokens(self) -> int:
-        """Tokens that carry loss."""
+        """Number of tokens in the loss."""
         return sum(self.loss_tokens(n) for n in range(len(self.responses)))
 
     def keep(self, indices: Sequence[int]) -> TokenizedRecord:
-        """The same record with only these responses, in this order."""
+        """Return the record with only these responses, in this order."""
         index = np.asarray(indices, dtype=int)
-        some = lambda values: None if values is None else values[index]
+
+        def select_rows(values: np.ndarray | None) -> np.ndarray | None:
+            return None if values is None else values[index]
+
+        def select_arrays(arrays: tuple[np.ndarray, ...] | None) -> tuple[np.ndarray, ...] | None:
+            return None if arrays is None else tuple(arrays[i] for i in indices)
+
+        token_values = {}
+        for name, arrays in self.token_values.items():
+            token_values[name] = tuple(arrays[i] for i in indices)
         return replace(
             self,
             responses=tuple(self.responses[i] for i in indices),
             finished=tuple(self.finished[i] for i in indices),
             scores=self.scores[index],
             preference=self.preference[np.ix_(index, index)],
-            reference_logprobs=some(self.reference_logprobs),
-            features=None if self.features is None else tuple(self.features[i] for i in indices),
+            reference_logprobs=select_rows(self.reference_logprobs),
+            features=select_arrays(self.features),
             margin=None if self.margin is None else self.margin[np.ix_(index, index)],
-            labels=some(self.labels),
+            labels=select_rows(self.labels),
             ratings={name: values[index] for name, values in self.ratings.items()},
-            target_ratings=some(self.target_ratings),
-            weights=some(self.weights),
-            loss_mask=None if self.loss_mask is None else tuple(self.loss_mask[i] for i in indices),
-            step_labels=None if self.step_labels is None else tuple(self.step_labels[i] for i in indices),
-            token_values={name: tuple(values[i] for i in indices) for name, values in self.token_values.items()},
+            target_ratings=select_rows(self.target_ratings),
+            weights=select_rows(self.weights),
+            loss_mask=select_arrays(self.loss_mask),
+            step_labels=select_arrays(self.step_labels),
+            token_values=token_values,
         )
 
 
 def opening(prompt: Sequence[int] | np.ndarray, images: PromptImages | None) -> np.ndarray:
-    """The prompt up to the first token of an image: prompts that go on with the same tokens may have other images."""
+    """Return the prompt up to its first image token: after it, equal tokens may stand for different images."""
     ids = np.asarray(prompt)
-    at = np.flatnonzero(np.isin(ids, [] if images is None else images.reader.token_ids.numpy()))
-    return ids[: at[0] + 1] if len(at) else ids
+    if images is None:
+        return ids
+    image_positions = np.flatnonzero(np.isin(ids, images.reader.token_ids.numpy()))
+    return ids[: image_positions[0] + 1] if len(image_positions) else ids
 
 
 def judgements(example: Example) -> dict[str, Any]:
-    """The fields of a `TokenizedRecord` that hold what people or models said of the record's responses."""
+    """Return the `TokenizedRecord` fields that hold the annotations of the record's responses."""
     count = len(example.responses)
     preference = np.zeros((count, count))
     disputed = {
@@ -131,7 +142,8 @@ def judgements(example: Example) -> dict[str, Any]:
     }
     for (i, j), share in preferences(example).items():
         if share != 0.5 or {i, j} in disputed:
-            preference[i, j], preference[j, i] = share, 1 - share
+            preference[i, j] = share
+            preference[j, i] = 1 - share
     ratings: dict[str, np.ndarray] = {}
     for n, response in enumerate(example.responses):
         scores = response.score if isinstance(response.score, Mapping) else {SCORE: response.score}
@@ -155,15 +167,14 @@ def _numbers(values: Sequence[float | None]) -> np.ndarray:
 
 
 def _margin(example: Example) -> np.ndarray | None:
-    """[N, N] mean strength that annotators gave to the preference of i over j, None where they gave none."""
+    """Return the [N, N] mean annotated strength of the preference of i over j, or None if none was given."""
     strengths: dict[tuple[int, int], list[float]] = {}
     for comparison in example.comparisons:
         if comparison.strength is not None and comparison.outcome != 0.5:
-            pair = (
-                (comparison.first, comparison.second)
-                if comparison.outcome > 0.5
-                else (comparison.second, comparison.first)
-            )
+            if comparison.outcome > 0.5:
+                pair = (comparison.first, comparison.second)
+            else:
+                pair = (comparison.second, comparison.first)
             strengths.setdefault(pair, []).append(comparison.strength)
     margin = np.zeros((len(example.responses), len(example.responses)))
     for pair, values in strengths.items():
@@ -172,16 +183,18 @@ def _margin(example: Example) -> np.ndarray | None:
 
 
 def without_equal(record: TokenizedRecord) -> TokenizedRecord:
-    """The record without judgements that tell apart responses with the same tokens: they are tied, and neither is preferred or labelled."""
+    """Tie responses with identical tokens: average their scores, and drop preferences and labels that conflict."""
     texts = [response.tobytes() for response in record.responses]
     if len(set(texts)) == len(texts):
         return record
     same = np.array([[a == b for b in texts] for a in texts])
-    count = lambda known: np.maximum((same & known).sum(1), 1)
-    known, labels = ~np.isnan(record.scores), record.labels
-    scores = np.where(known, (same @ np.nan_to_num(record.scores)) / count(known), np.nan)
+    scored = ~np.isnan(record.scores)
+    scored_copies = np.maximum((same & scored).sum(1), 1)
+    scores = np.where(scored, (same @ np.nan_to_num(record.scores)) / scored_copies, np.nan)
+    labels = record.labels
     if labels is not None:
-        labels = np.where([len(set(labels[row & ~np.isnan(labels)])) > 1 for row in same], np.nan, labels)
+        conflicting = [len(set(labels[row & ~np.isnan(labels)])) > 1 for row in same]
+        labels = np.where(conflicting, np.nan, labels)
     margin = None if record.margin is None else np.where(same, 0.0, record.margin)
     return replace(
         record, scores=scores, preference=np.where(same, 0.0, record.preference), margin=margin, labels=labels
@@ -189,10 +202,10 @@ def without_equal(record: TokenizedRecord) -> TokenizedRecord:
 
 
 def join_turns(turns: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
-    """The turns of one conversation, in order, in as few tokenized records as possible: a turn joins the one before
-    it where its prompt continues that one.
+    """Merge the turns of one conversation into as few records as possible.
 
-    Some templates write an answer differently once it is history (without its thinking, for example). Then a new record starts.
+    A turn joins the previous record if its prompt continues that record. Some templates render an answer differently
+    once it is history (without its reasoning, for example); a new record then starts.
     """
     tokenized: list[TokenizedRecord] = []
     for turn in turns:
@@ -205,7 +218,7 @@ def join_turns(turns: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
 
 
 def _joined(record: TokenizedRecord, turn: TokenizedRecord) -> TokenizedRecord | None:
-    """Both in one record, the tokens between them outside the loss; None where the turn's prompt does not start with the whole record."""
+    """Append `turn` to `record`, masking the tokens between them. None if its prompt does not extend the record."""
     if len(record.responses) != 1 or len(turn.responses) != 1:
         return None
     before = np.concatenate([record.prompt, record.responses[0]])
@@ -224,7 +237,7 @@ def _joined(record: TokenizedRecord, turn: TokenizedRecord) -> TokenizedRecord |
 
 
 def assistant_turns(record: TokenizedRecord) -> list[tuple[np.ndarray, bool]]:
-    """Token ids of each assistant turn in the loss, end-of-turn token included, and whether the turn is finished."""
+    """Return the ids of each assistant turn in the loss, with its end-of-turn token, and whether it is finished."""
     turns: list[tuple[np.ndarray, bool]] = []
     for n, (ids, finished) in enumerate(zip(record.responses, record.finished, strict=True)):
         if record.loss_mask is None:
@@ -232,5 +245,5 @@ def assistant_turns(record: TokenizedRecord) -> list[tuple[np.ndarray, bool]]:
             continue
         edges = np.flatnonzero(np.diff(record.loss_mask[n].astype(int), prepend=0, append=0))
         runs = [ids[start:end] for start, end in zip(edges[::2], edges[1::2], strict=True)]
-        turns += [(run, finished or at < len(runs) - 1) for at, run in enumerate(runs)]
+        turns += [(run, finished or index < len(runs) - 1) for index, run in enumerate(runs)]
     return turns
