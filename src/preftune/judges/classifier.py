@@ -1,4 +1,4 @@
-"""Reward models, and classifiers with one label, as judges: language models, and encoders such as BERT and DeBERTa."""
+"""Reward models and classifiers as judges: decoder language models, and encoders such as BERT and DeBERTa."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from preftune.models.values import response_values, token_values
 
 
 class Classifier:
-    """A language model with a score head. Responses of one record share its prompt; a score does not depend on the rest of the batch."""
+    """A decoder language model with a score head. Responses share their prompt; scores don't depend on batching."""
 
     def __init__(
         self,
@@ -41,29 +41,30 @@ class Classifier:
         any_length: bool = False,
         label: str | None = None,
     ) -> None:
-        """With `any_length` it also reads records that are longer than `max_length`; `label` is the wanted one of a classifier."""
+        """`any_length` allows records longer than `max_length`. `label` selects the class of a classifier."""
         source = load.locate(word)
         self.model = open_reward_model(source, compute=compute, device=device, label=label, frozen=True)
         self.tokenizer = load.load_tokenizer(source, system="join")
         self.fingerprint = load.fingerprint(source)
-        self.max_length, self.tokens_per_microbatch = None if any_length else max_length, tokens_per_microbatch
+        self.max_length = None if any_length else max_length
+        self.tokens_per_microbatch = tokens_per_microbatch
 
     def __call__(self, examples: Sequence[Example]) -> list[np.ndarray]:
-        """Scores of all responses of the records, None where the chat template refuses the conversation.
+        """Score all responses of the records, with None where the chat template rejects the conversation.
 
-        Raises UserError for a record that is longer than `max_length`. With `any_length` a response that the model has no positions for
-        gets None.
+        Raises `UserError` for a record longer than `max_length`. With `any_length`, a response that exceeds the model's
+        context window gets None.
         """
         scores = [np.full(len(example.responses), None) for example in examples]
         taken = [i for i, example in enumerate(examples) if self.tokenizer.takes(example)]
-        places, tokenized = [], []
+        places = []
+        tokenized = []
         for i, record in zip(taken, self._encode([examples[i] for i in taken]), strict=True):
             if readable := self._readable(record):
                 places.append((i, readable))
                 tokenized.append(record.keep(readable))
-        for (i, readable), values in zip(
-            places, response_values(self.model, tokenized, self.tokens_per_microbatch), strict=True
-        ):
+        all_values = response_values(self.model, tokenized, self.tokens_per_microbatch)
+        for (i, readable), values in zip(places, all_values, strict=True):
             if len(readable) == len(scores[i]):
                 scores[i] = values
             else:
@@ -72,43 +73,48 @@ class Classifier:
 
     @property
     def sees_images(self) -> bool:
-        """Whether it reads the images of prompts."""
+        """Whether the model accepts images in prompts."""
         return self.tokenizer.images is not None
 
     def of_texts(self, texts: Sequence[str]) -> list[np.ndarray]:
-        """The scores of whole conversations that a chat template has written."""
+        """Score whole conversations that a chat template has already rendered."""
         end = np.array([self.tokenizer.turn_end])
-        ids = [
-            np.asarray(self.tokenizer.encode_text(self.tokenizer.without_end(text)), dtype=np.int64) for text in texts
-        ]
-        records = [TokenizedRecord("", "", one, (end,), (True,), np.zeros(1), np.zeros((1, 1))) for one in ids]
+        records = []
+        for text in texts:
+            ids = np.asarray(self.tokenizer.encode_text(self.tokenizer.without_end(text)), dtype=np.int64)
+            records.append(TokenizedRecord("", "", ids, (end,), (True,), np.zeros(1), np.zeros((1, 1))))
         return [*response_values(self.model, records, self.tokens_per_microbatch)]
 
     def _readable(self, record: TokenizedRecord) -> list[int]:
-        """The responses that are scored; where `max_length` holds, all."""
+        """Return the indices of the responses that fit in the context window; all, if `max_length` is enforced."""
         longest = self.model.backbone.max_positions if self.max_length is None else None
-        return [
-            n for n, ids in enumerate(record.responses) if longest is None or len(record.prompt) + len(ids) <= longest
-        ]
+        if longest is None:
+            return list(range(len(record.responses)))
+        return [n for n, ids in enumerate(record.responses) if len(record.prompt) + len(ids) <= longest]
 
     @property
     def per(self) -> str | None:
-        """What the steps are that a process reward model scores; None for any other model."""
+        """The step unit of a process reward model (PRM); None for any other model."""
         return self.model.scoring.per if self.model.scoring.steps else None
 
     def steps(self, examples: Sequence[Example]) -> list[list[np.ndarray]]:
-        """For each response the probabilities that its steps are right, by a process reward model."""
+        """Return, for each response, a process reward model's probability that each step is correct."""
         tokenized = self._encode(examples)
         scores = token_values(self.model, tokenized, self.tokens_per_microbatch)
-        ends = [np.cumsum([record.loss_tokens(n) for n in range(len(record.responses))])[:-1] for record in tokenized]
-        return [np.split(expit(values), at) for values, at in zip(scores, ends, strict=True)]
+        probabilities = []
+        for record, values in zip(tokenized, scores, strict=True):
+            step_counts = [record.loss_tokens(n) for n in range(len(record.responses))]
+            probabilities.append(np.split(expit(values), np.cumsum(step_counts)[:-1]))
+        return probabilities
 
     def of_solutions(self, steps: Sequence[Sequence[np.ndarray]]) -> list[np.ndarray]:
-        """The scores of whole solutions, from what `steps` returned."""
-        whole = lambda one: over_steps(
-            torch.from_numpy(one), torch.zeros(len(one), dtype=torch.long), 1, self.model.scoring.steps
-        ).item()
-        return [np.array([whole(one) for one in each]) for each in steps]
+        """Aggregate the step probabilities from `steps` into one score per solution."""
+
+        def aggregate(probabilities: np.ndarray) -> float:
+            solution_index = torch.zeros(len(probabilities), dtype=torch.long)
+            return over_steps(torch.from_numpy(probabilities), solution_index, 1, self.model.scoring.steps).item()
+
+        return [np.array(list(map(aggregate, solutions))) for solutions in steps]
 
     def _encode(self, examples: Sequence[Example]) -> list[TokenizedRecord]:
         tokenized = []
@@ -122,21 +128,22 @@ class Classifier:
                     where=example.where,
                     fix="Raise the judge's max_length.",
                 )
-            tokenized.append(record if self.per is None else at_ends(record, example, self.tokenizer.decode, self.per))
+            if self.per is not None:
+                record = at_ends(record, example, self.tokenizer.decode, self.per)
+            tokenized.append(record)
         return tokenized
 
 
 def _with_ends(example: Example) -> Example:
-    """The record where an empty response counts as finished: else there is no token of it to score."""
+    """Mark empty responses as finished, so that they have an end-of-turn token to score."""
     if all(response.text for response in example.responses):
         return example
-    return replace(
-        example, responses=tuple(replace(one, finished=one.finished or not one.text) for one in example.responses)
-    )
+    responses = [replace(response, finished=response.finished or not response.text) for response in example.responses]
+    return replace(example, responses=tuple(responses))
 
 
 class Encoder:
-    """A model that reads a question and its answer whole, in both directions. A score does not depend on the rest of the batch."""
+    """A bidirectional encoder (cross-encoder) with a score head. Scores don't depend on batching."""
 
     sees_images = False
 
@@ -151,25 +158,28 @@ class Encoder:
         any_length: bool = False,
         label: str | None = None,
     ) -> None:
-        """With `any_length` it also reads texts that are longer than `max_length`; `label` is the wanted one of a classifier."""
+        """`any_length` allows texts longer than `max_length`. `label` selects the class of a classifier."""
         if not load.is_reward_model(source):
             fix = "Take a classifier or a cross-encoder, whose last layer gives scores."
             raise UserError("this is no reward model: it has no score head", where=source.name, fix=fix)
-        self.model, self.label = load.load_classifier(source, label=label).to(device), label
+        self.model = load.load_classifier(source, label=label).to(device)
+        self.label = label
         if self.model._can_set_attn_implementation():
             self.model.set_attn_implementation("sdpa" if self.model._supports_sdpa else "eager")
         _keep_head_in_fp32(self.model)
         self.scoring = scoring_of(self.model.config, self.model.config.num_labels, source.name)
-        self.tokenizer, self.fingerprint = load.read_tokenizer(source), load.fingerprint(source)
-        self.compute, self.budget = compute, tokens_per_microbatch
+        self.tokenizer = load.read_tokenizer(source)
+        self.fingerprint = load.fingerprint(source)
+        self.compute = compute
+        self.budget = tokens_per_microbatch
         self.positions = _positions(self.model)
         self.max_length = math.inf if any_length else max_length
         self.any_length = any_length
 
     def __call__(self, examples: Sequence[Example]) -> list[np.ndarray]:
-        """Scores of all responses of the records.
+        """Score all responses of the records.
 
-        Raises UserError for a text that is too long. With `any_length` one that the model has no positions for gets None.
+        Raises `UserError` for a text that is too long. With `any_length`, one that exceeds the context gets None.
         """
         scores = [np.full(len(example.responses), None) for example in examples]
         texts = []
@@ -180,16 +190,14 @@ class Encoder:
                 if size <= min(self.positions, self.max_length):
                     texts.append((size, i, n, ids))
                 elif not self.any_length:
-                    fix = (
-                        "Raise the judge's max_length."
-                        if size <= self.positions
-                        else t("The model reads {n:.0f} tokens.", self.positions)
-                    )
+                    fix = "Raise the judge's max_length."
+                    if size > self.positions:
+                        fix = t("The model reads {n:.0f} tokens.", self.positions)
                     raise UserError(
                         t("this record cannot be scored: it has {size} tokens", size), where=example.where, fix=fix
                     )
         texts.sort(key=lambda text: text[:3])
-        while texts:  # the longest first, with others of nearly its length
+        while texts:  # longest first, batched with texts of similar length
             part = texts[-max(1, self.budget // texts[-1][0]) :]
             del texts[-len(part) :]
             for (_, i, n, _), score in zip(part, self._score([ids for *_, ids in part]), strict=True):
@@ -197,21 +205,20 @@ class Encoder:
         return scores
 
     def _encode(self, example: Example, response: Response) -> dict[str, list[int]]:
-        """The tokens of the whole conversation by the chat template, else of question and answer as a pair, as such models learn them.
+        """Tokenize the conversation with the chat template, or else question and answer as a pair, as in training.
 
-        A classifier of texts reads the answer alone, or the whole text where it continues a plain prompt.
+        A text classifier gets the answer alone, or the whole text if the answer continues a plain prompt.
         """
         prompt = example.prompt
         if self.label:
             return dict(self.tokenizer(prompt + response.text if isinstance(prompt, str) else response.text))
         if self.tokenizer.chat_template:
             turns = [Message("user", prompt)] if isinstance(prompt, str) else prompt
-            spoken = [
-                {"role": turn.role, "content": turn.content} for turn in (*turns, Message("assistant", response.text))
-            ]
-            text = self.tokenizer.apply_chat_template(spoken, tokenize=False)
-            first = self.tokenizer.cls_token or self.tokenizer.bos_token
-            return dict(self.tokenizer(text, add_special_tokens=not (first and text.startswith(first))))
+            conversation = [*turns, Message("assistant", response.text)]
+            messages = [{"role": turn.role, "content": turn.content} for turn in conversation]
+            text = self.tokenizer.apply_chat_template(messages, tokenize=False)
+            start_token = self.tokenizer.cls_token or self.tokenizer.bos_token
+            return dict(self.tokenizer(text, add_special_tokens=not (start_token and text.startswith(start_token))))
         question = prompt if isinstance(prompt, str) else "\n".join(turn.content for turn in prompt)
         return dict(self.tokenizer(question, response.text))
 
@@ -226,7 +233,7 @@ class Encoder:
 
 
 def _keep_head_in_fp32(classifier: Any) -> None:
-    """Exclude the pooler and the classification head from autocast. bf16 has 8 significant bits, so close scores would tie."""
+    """Exclude the pooler and the head from autocast. bf16 has 8 significant bits, so close scores would tie."""
     encoder = classifier.base_model
     layers = [child for child in classifier.children() if child is not encoder]
     if isinstance(getattr(encoder, "pooler", None), nn.Module):
@@ -241,10 +248,10 @@ def _call_in_fp32(forward: Callable[..., Any], states: torch.Tensor, *args: Any,
 
 
 def _positions(model: nn.Module) -> float:
-    """How many tokens the model has positions for; infinite for relative ones. RoBERTa leaves out the rows up to that of padding."""
-    tables = [
-        m for name, m in model.named_modules() if name.endswith("position_embeddings") and isinstance(m, nn.Embedding)
-    ]
-    return min(
-        (m.num_embeddings - (0 if m.padding_idx is None else m.padding_idx + 1) for m in tables), default=math.inf
-    )
+    """Return the number of absolute positions of the model, or infinity if it uses relative ones."""
+    positions = math.inf
+    for name, module in model.named_modules():
+        if name.endswith("position_embeddings") and isinstance(module, nn.Embedding):
+            reserved = 0 if module.padding_idx is None else module.padding_idx + 1  # RoBERTa starts after padding
+            positions = min(positions, module.num_embeddings - reserved)
+    return positions

@@ -1,7 +1,7 @@
-"""The client for models behind an OpenAI-compatible chat API: judges, labellers, and models to chat with.
+"""A client for OpenAI-compatible chat APIs, used for judges, labellers and chat models.
 
-Several questions are asked at once, and each answer is handed on as it comes. What passes is waited out, what one question causes costs no
-other one its answer, and what no question can pass ends the work in one line.
+Requests run concurrently and replies are yielded as they arrive. Transient errors and rate limits are retried with
+backoff, an error specific to one request affects no other, and an error that would hit every request stops the work.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import closing
-from typing import Any, Generic, TypeVar
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 from pydantic import ValidationError
@@ -35,33 +37,33 @@ from preftune.runs.manifest import without_secrets
 from preftune.runs.progress import clock
 
 MAX_REPLY = 1 << 22
-"""Bytes of an HTTP answer that are read at most."""
+"""Maximum size of an HTTP response in bytes."""
 TRIAL = 10
-"""If none of the first replies is of use, the others would be paid for in vain."""
+"""If none of this many first replies is usable, the work stops rather than pay for more."""
 LONGEST_REQUEST = 16
-"""How many times `timeout` a request may take in the end."""
+"""The request timeout may grow to this multiple of `timeout`."""
 IN_A_ROW = 3
-"""So many questions in a row without an answer are the server's fault, not the questions'."""
+"""This many consecutive failed requests are blamed on the server rather than on the requests."""
 SAY_EVERY = 10.0
-"""Seconds between two lines about waiting."""
+"""Minimum seconds between two messages about waiting."""
 KEPT = t("Everything so far is saved; repeat the command.")
 
 Turns = Sequence[Mapping[str, Any]]
-"""A conversation as the API has it."""
+"""A conversation in the API's format."""
 T = TypeVar("T")
 Results = Generator[tuple[int, T], None, None]
-"""Results of several questions with the index of each, as they come."""
+"""(request index, result) pairs in order of completion."""
 
 
 def address(word: str, where: str, **settings: Any) -> EndpointConfig:
-    """The endpoint that `https://HOST/v1#MODEL` names. `https://HOST/v1#MODEL,VARIABLE` reads the API key from another variable."""
+    """Parse `https://HOST/v1#MODEL`. With `#MODEL,VARIABLE`, the API key is read from that environment variable."""
     url, _, rest = word.partition("#")
     model, _, variable = rest.partition(",")
     fix = "Write https://HOST/v1#MODEL, and put the key into the environment variable OPENAI_API_KEY."
-    if not model or "@" in url:
-        raise UserError(
-            "the address holds a password" if model else "the address does not say which model", where=where, fix=fix
-        )
+    if not model:
+        raise UserError("the address does not say which model", where=where, fix=fix)
+    if "@" in url:
+        raise UserError("the address holds a password", where=where, fix=fix)
     try:
         return EndpointConfig(url=url, model=model, key_from=variable or "OPENAI_API_KEY", **settings)
     except ValidationError:
@@ -69,18 +71,21 @@ def address(word: str, where: str, **settings: Any) -> EndpointConfig:
 
 
 class Trial(Generic[T]):
-    """Hands results on, and raises `error(last, count)` if the first `most` are all useless. Until one is useful, all are held back."""
+    """Fails fast with `error(last, count)` if the first `most` results are useless. Holds them until one is useful."""
 
     def __init__(self, useful: Callable[[T], bool], error: Callable[[T, int], UserError], most: int = TRIAL) -> None:
-        self._useful, self._error, self._most = useful, error, most
-        self._useless, self.passed = 0, False
+        self._useful = useful
+        self._error = error
+        self._most = most
+        self._useless = 0
+        self.passed = False
 
     def __call__(self, results: Results[T]) -> Results[T]:
         held: list[tuple[int, T]] = []
-        with closing(results):  # or it would go on to ask, and to pay
-            for at, result in results:
+        with closing(results):  # otherwise the generator would keep sending paid requests
+            for index, result in results:
                 self.passed = self.passed or self._useful(result)
-                held.append((at, result))
+                held.append((index, result))
                 if self.passed:
                     yield from held
                     held.clear()
@@ -91,168 +96,209 @@ class Trial(Generic[T]):
         yield from held
 
 
+@dataclass
+class _Failures:
+    """What has gone wrong so far in one call of `ChatClient.replies`."""
+
+    held: list[tuple[int, Reply]] = field(default_factory=list)
+    """Consecutive failed requests. They are reported once a later success shows that the server works."""
+    error: BaseException | None = None
+    """The first error that ends the work."""
+
+
+class _FailedAttempt(NamedTuple):
+    """A request that gave no reply: what to do next, the short reason, and the full message."""
+
+    action: Next
+    why: str
+    what: str
+    headers: Mapping[str, str]
+    server_down: bool = False
+
+
 class ChatClient:
-    """Asks a chat model. The API key is read from the environment for each request, and is never shown. `name` is what messages call it."""
+    """A chat completion client. The API key is read from the environment for each request and is never shown.
+
+    `name` is what messages call the model.
+    """
 
     def __init__(self, config: EndpointConfig, name: str = "model") -> None:
-        self.config, self.name = config, t(name)
+        self.config = config
+        self.name = t(name)
         self._address = urlsplit(config.url)
         path = f"{self._address.path.rstrip('/').removesuffix('/chat/completions')}/chat/completions"
         self._url = self._address._replace(path=path, fragment="").geturl()
         self.shown = without_secrets(f"{self._address.scheme}://{self._address.netloc.rpartition('@')[2]}{path}")
         """The address without the secrets that its user or query part may hold."""
-        limit = {} if config.max_tokens is None else {"max_tokens": config.max_tokens}
-        self._settings: dict[str, Any] = {"temperature": config.temperature, **limit}
-        self._answered, self._resume, self._said = 0.0, 0.0, -SAY_EVERY
-        """When the last answer came, when a busy server may be asked again, and when the last line about waiting was printed."""
+        self._settings: dict[str, Any] = {"temperature": config.temperature}
+        if config.max_tokens is not None:
+            self._settings["max_tokens"] = config.max_tokens
+        self._answered = 0.0
+        """When the last answer arrived; 0 if none has."""
+        self._resume = 0.0
+        """When a busy server may be asked again."""
+        self._said = -SAY_EVERY
+        """When the last message about waiting was printed."""
         self._timeout = config.timeout
         self._caller: Caller | None = None
         self._explained: set[str] = set()
         self._failure = ""
 
     def reply(self, turns: Turns) -> Reply:
-        """The next turn of one conversation."""
+        """Return the next turn of one conversation."""
         ((_, reply),) = self.replies([turns])
         return reply
 
     def replies(
         self, conversations: Sequence[Turns], should_stop: Callable[[], bool] = lambda: False
     ) -> Results[Reply]:
-        """The index of each conversation with its next turn, as they come.
+        """Yield (index, next turn) for each conversation, in order of completion.
 
-        After `should_stop` no new question is asked; those under way are still answered, since they are paid for. Raises UserError where no
-        question would be answered: for a wrong key, an unknown model, or a server that is away.
+        After `should_stop`, no new request is sent, but those in flight are awaited because they are paid for. Raises
+        `UserError` if no request can succeed: for a wrong key, an unknown model or an unreachable server.
         """
         if not conversations:
             return
-        leaving, cancelled = threading.Event(), threading.Event()  # ask nothing new; don't wait for answers either
+        leaving = threading.Event()  # send no new requests
+        cancelled = threading.Event()  # don't wait for those in flight either
         self._caller = self._caller or Caller(self._url, public=True, longest=MAX_REPLY)
         questions = iter(enumerate(conversations))
         pending: dict[Future[Reply | None], int] = {}
-        failed: list[tuple[int, Reply]] = []
-        error: BaseException | None = None
+        failures = _Failures()
         with ThreadPoolExecutor(self.config.parallel, "chat") as pool:
             try:
                 while True:
-                    if error or should_stop():
+                    if failures.error or should_stop():
                         leaving.set()
-                    while (
-                        not leaving.is_set()
-                        and len(pending) < self.config.parallel
-                        and (question := next(questions, None))
-                    ):
-                        pending[pool.submit(self._answer, self._caller, question[1], leaving, cancelled)] = question[0]
-                    if not pending or (error and not self._answered):
+                    if not leaving.is_set():
+                        for index, turns in islice(questions, self.config.parallel - len(pending)):
+                            pending[pool.submit(self._answer, self._caller, turns, leaving, cancelled)] = index
+                    if not pending or (failures.error and not self._answered):
                         break
                     for future in wait(pending, 0.2, FIRST_COMPLETED).done:
-                        at = pending.pop(future)
-                        if future.exception():
-                            error = error or future.exception()
-                        elif (reply := future.result()) and reply.why == FAILED:
-                            failed.append((at, reply))
-                            error = error or (self._error(self._failure) if len(failed) == IN_A_ROW else None)
-                        elif reply:
-                            yield from () if error else failed
-                            failed.clear()
-                            yield at, reply
-                was_left = leaving.is_set()
+                        yield from self._collect(pending.pop(future), future, failures)
+                was_stopped = leaving.is_set()
             finally:
                 leaving.set()
                 cancelled.set()
-        if error or (failed and not self._answered):
-            raise error or self._error(self._failure)
-        yield from () if was_left else failed
+        if failures.error or (failures.held and not self._answered):
+            raise failures.error or self._error(self._failure)
+        if not was_stopped:
+            yield from failures.held
+
+    def _collect(self, index: int, future: Future[Reply | None], failures: _Failures) -> Results[Reply]:
+        """Yield the reply of a finished request after the failures held before it, or record its failure."""
+        if future.exception():
+            failures.error = failures.error or future.exception()
+            return
+        reply = future.result()
+        if reply is None:
+            return
+        if reply.why == FAILED:
+            failures.held.append((index, reply))
+            if not failures.error and len(failures.held) == IN_A_ROW:
+                failures.error = self._error(self._failure)
+            return
+        if not failures.error:
+            yield from failures.held
+        failures.held.clear()
+        yield index, reply
 
     def _answer(
         self, caller: Caller, turns: Turns, leaving: threading.Event, cancelled: threading.Event
     ) -> Reply | None:
-        """The reply to one question; None where the work was left before."""
-        start, failures, pauses, resume = time.monotonic(), 0, 0, 0.0
+        """Request one reply, with retries. Returns None if the work is stopped first."""
+        start = time.monotonic()
+        failures = pauses = 0
+        resume = 0.0
         while self._rest(resume, leaving):
-            settings, away, seconds = self._settings, False, self._timeout
-            headers: Mapping[str, str] = {}
-            question = {"model": self.config.model, "messages": list(turns), **settings}
-            try:
-                status, data, headers = caller.send(
-                    self._url, question, timeout=seconds, leaving=cancelled, headers=self._login()
-                )
-            except Unreached as error:
-                if isinstance(error, Slow):  # a reasoning model may need more
-                    self._timeout = min(max(self._timeout, 2 * seconds), LONGEST_REQUEST * self.config.timeout)
-                away = isinstance(error, Away)
-                step, why = Next.wait if away and self._answered else Next.again, "no connection"
-                what = t("the {name} does not answer: {error}", self.name, self._clean(str(error)))
-            except TooLong:
-                what = t("the {name}'s answer is longer than {n:,} bytes", self.name, MAX_REPLY)
-                raise self._error(what, "Check the address.") from None
-            else:
-                answer = error_inside(parsed(data))
-                if status == 200 and (reply := read_completion(answer)):
-                    self._answered = time.monotonic()
-                    self._explain(reply.why)
-                    return reply
-                status = _status_inside(answer) if status == 200 else status
-                if status == 200 and not self._answered:
-                    what = t(
-                        "the {name}'s answer is not a chat completion: {data}", self.name, self._clean(repr(data[:120]))
-                    )
-                    raise self._error(what, "Check the address.")
-                if new_settings := accepted_settings(settings, answer):
-                    self._settings = (
-                        new_settings if self._settings is settings else self._settings
-                    )  # another question was first
-                    continue
-                step, why = judge_error(status, answer, self.config.key_from) if status != 200 else (Next.again, FAILED)
-                what = t(
-                    "the {name} answers with status {status}: {answer}", self.name, status, self._clean(message(answer))
-                )
-            if step is Next.stop:
-                raise self._error(what, why)
-            if step is Next.skip:
+            attempt = self._send_once(caller, turns, cancelled)
+            if isinstance(attempt, Reply):
+                return attempt
+            if attempt is None:
+                continue
+            if attempt.action is Next.stop:
+                raise self._error(attempt.what, attempt.why)
+            if attempt.action is Next.skip:
                 self._answered = time.monotonic()
-                self._explain(why, what)
-                return Reply("", why)
-            seconds = pause(headers, max(failures, pauses))
-            seconds = seconds if step is Next.wait else min(seconds, LONGEST_PAUSE)
-            resume = time.monotonic() + seconds
-            if step is Next.wait:
+                self._explain(attempt.why, attempt.what)
+                return Reply("", attempt.why)
+            seconds = pause(attempt.headers, max(failures, pauses))
+            if attempt.action is Next.wait:
                 pauses += 1
+                resume = time.monotonic() + seconds
                 if resume > max(start, self._answered) + self.config.patience:
-                    raise self._error(
-                        t("{what}; it would take {time} or more until it answers again", what, clock(seconds))
-                    )
-                self._pause(resume, why)
-            else:
-                failures += 1
-                if failures == self.config.attempts:
-                    if away:
-                        raise self._error(what)
-                    self._failure = what
-                    return Reply("", FAILED)
+                    text = "{what}; it would take {time} or more until it answers again"
+                    raise self._error(t(text, attempt.what, clock(seconds)))
+                self._pause(resume, attempt.why)
+                continue
+            failures += 1
+            resume = time.monotonic() + min(seconds, LONGEST_PAUSE)
+            if failures == self.config.attempts:
+                if attempt.server_down:
+                    raise self._error(attempt.what)
+                self._failure = attempt.what
+                return Reply("", FAILED)
         return None
 
+    def _send_once(self, caller: Caller, turns: Turns, cancelled: threading.Event) -> Reply | _FailedAttempt | None:
+        """Send one request. Returns None if the server rejected a setting, so that it can be sent again without it."""
+        settings = self._settings
+        timeout = self._timeout
+        request = {"model": self.config.model, "messages": list(turns), **settings}
+        try:
+            status, data, headers = caller.send(
+                self._url, request, timeout=timeout, leaving=cancelled, headers=self._login()
+            )
+        except Unreached as error:
+            if isinstance(error, Slow):  # a reasoning model may need more time
+                self._timeout = min(max(self._timeout, 2 * timeout), LONGEST_REQUEST * self.config.timeout)
+            server_down = isinstance(error, Away)
+            action = Next.wait if server_down and self._answered else Next.again
+            what = t("the {name} does not answer: {error}", self.name, self._clean(str(error)))
+            return _FailedAttempt(action, "no connection", what, {}, server_down)
+        except TooLong:
+            what = t("the {name}'s answer is longer than {n:,} bytes", self.name, MAX_REPLY)
+            raise self._error(what, "Check the address.") from None
+
+        answer = error_inside(parsed(data))
+        if status == 200:
+            if reply := read_completion(answer):
+                self._answered = time.monotonic()
+                self._explain(reply.why)
+                return reply
+            status = _status_inside(answer)
+        if status == 200 and not self._answered:
+            what = t("the {name}'s answer is not a chat completion: {data}", self.name, self._clean(repr(data[:120])))
+            raise self._error(what, "Check the address.")
+        if new_settings := accepted_settings(settings, answer):
+            if self._settings is settings:  # unless a concurrent request has already changed them
+                self._settings = new_settings
+            return None
+        what = t("the {name} answers with status {status}: {answer}", self.name, status, self._clean(message(answer)))
+        if status == 200:
+            return _FailedAttempt(Next.again, FAILED, what, headers)
+        action, why = judge_error(status, answer, self.config.key_from)
+        return _FailedAttempt(action, why, what, headers)
+
     def _rest(self, resume: float, leaving: threading.Event) -> bool:
-        """Wait until the server may be asked; False where the work is left before."""
-        while (left := max(resume, self._resume) - time.monotonic()) > 0 and not leaving.wait(min(left, 0.2)):
-            pass
-        return not leaving.is_set()
+        """Wait until the server may be asked. Returns False if the work is stopped first."""
+        while True:
+            remaining = max(resume, self._resume) - time.monotonic()
+            if remaining <= 0 or leaving.wait(min(remaining, 0.2)):
+                return not leaving.is_set()
 
     def _pause(self, resume: float, why: str) -> None:
-        """Ask nothing until `resume`, and say so."""
-        self._resume, now = max(self._resume, resume), time.monotonic()
+        """Suspend all requests until `resume`, and tell the user."""
+        self._resume = max(self._resume, resume)
+        now = time.monotonic()
         if now - self._said > SAY_EVERY:
             self._said = now
-            self._say(
-                t(
-                    "the {name} is busy ({why}): waiting {time}, then going on",
-                    self.name,
-                    t(why),
-                    clock(max(1.0, resume - now)),
-                )
-            )
+            duration = clock(max(1.0, resume - now))
+            self._say(t("the {name} is busy ({why}): waiting {time}, then going on", self.name, t(why), duration))
 
     def _login(self) -> dict[str, str]:
-        """The header with the API key. A user and password in the address go before it."""
+        """Return the header with the API key. Credentials in the URL take precedence."""
         key = os.environ.get(self.config.key_from, "").strip()
         if not key or self._address.username:
             return {}
@@ -268,26 +314,31 @@ class ChatClient:
         return UserError(what, where=self.shown, fix=fix)
 
     def _explain(self, why: str, what: str = "") -> None:
-        """Say once for each reason that a question has no whole answer."""
+        """Report, once per reason, that a request got no complete answer."""
         if why and why not in self._explained:
             self._explained.add(why)
             line = t("the {name} gave no whole answer to a question: {why}", self.name, t(why))
-            self._say(line + (t(" ({what})", what) if what else ""))
+            if what:
+                line += t(" ({what})", what)
+            self._say(line)
 
     def _say(self, line: str) -> None:
         progress_console().print(line, soft_wrap=True, markup=False, style="yellow")
 
     def _clean(self, text: str) -> str:
-        """The text without the secrets that a server may repeat."""
+        """Redact the secrets that a server may echo."""
         for secret in (os.environ.get(self.config.key_from, "").strip(), self._address.password):
-            text = text.replace(secret, "***") if secret else text
+            if secret:
+                text = text.replace(secret, "***")
         return str(without_secrets(text))
 
 
 def _status_inside(answer: Any) -> int:
-    """The status that an error has inside an answer with status 200, as some gateways send it; 200 if there is none."""
+    """Return the error status that some gateways put in the body of a 200 response, or 200 if there is none."""
     error = answer.get("error") if isinstance(answer, Mapping) else None
     if not error:
         return 200
     code = str(error.get("code", "")) if isinstance(error, Mapping) else ""
-    return int(code) if code.isdigit() and 400 <= int(code) < 600 else 500
+    if code.isdigit() and 400 <= int(code) < 600:
+        return int(code)
+    return 500

@@ -1,4 +1,4 @@
-"""What a server's answer means: a model's reply, a refusal that concerns one question, or a reason to wait or to stop."""
+"""Parsing of chat completions, and classification of API errors into wait, retry, skip and stop."""
 
 from __future__ import annotations
 
@@ -12,41 +12,41 @@ from typing import Any
 from preftune.language import listed, t
 from preftune.runs.http import message
 
-EMPTY, FILTERED = "empty", "filtered by the provider"
-CUT, CUT_EARLY = "cut at the token limit", "cut at the token limit, before an answer"
-REFUSED, TOO_LONG, FAILED = (
-    "refused by the model",
-    "too long for the model",
-    "without an answer, since the server failed",
-)
-"""Reasons why a question has no whole answer."""
+# Reasons why a request has no complete answer.
+EMPTY = "empty"
+FILTERED = "filtered by the provider"
+CUT = "cut at the token limit"
+CUT_EARLY = "cut at the token limit, before an answer"
+REFUSED = "refused by the model"
+TOO_LONG = "too long for the model"
+FAILED = "without an answer, since the server failed"
 
 
 @dataclass(frozen=True)
 class Reply:
-    """What a model answered, without its thoughts. `why` is empty for a whole answer, else the reason why it is none."""
+    """A model's answer without its reasoning. `why` is empty if it is complete, and otherwise gives the reason."""
 
     text: str
     why: str = ""
 
     @property
     def from_model(self) -> bool:
-        """Whether this is what the model answered, even if that is nothing; else its provider or server did not let it answer."""
+        """Whether the model produced this reply, even if empty, rather than being blocked by provider or server."""
         return self.why in ("", EMPTY, REFUSED) or self.is_cut
 
     @property
     def is_cut(self) -> bool:
-        """Whether the model had more to say than its token limit allows."""
+        """Whether the token limit truncated the reply."""
         return self.why in (CUT, CUT_EARLY)
 
 
 def reasons_of(whys: Iterable[str]) -> str:
-    """How many replies are not whole, by reason: `2 cut at the token limit, 1 empty`."""
+    """Count incomplete replies by reason, as in `2 cut at the token limit, 1 empty`."""
     return listed(t("{n} {reason}", n, t(why)) for why, n in Counter(filter(None, whys)).most_common())
 
 
 class Next(Enum):
-    """What to do after an answer that is no reply."""
+    """What to do after an API error."""
 
     wait = "the server is busy or limits the rate"
     again = "the same question may be answered now"
@@ -63,7 +63,7 @@ _LENGTH = ("length", "max_tokens")
 
 
 def without_thoughts(text: str) -> str:
-    """The answer of a reasoning model. Its thoughts stand before it, and some chat templates open them in the prompt.
+    """Return the answer without the reasoning before it. Some chat templates open the reasoning in the prompt.
 
     >>> [without_thoughts(text) for text in ("<think>2?</think> 7", "2? </think>7", "<think>2 or", "7")]
     ['7', '7', '', '7']
@@ -72,35 +72,41 @@ def without_thoughts(text: str) -> str:
 
 
 def end_of_thoughts(text: str) -> int:
-    """Where the answer begins; 0 without thoughts."""
+    """Return the index at which the answer begins; 0 if there is no reasoning."""
     end = 0
     while match := _THOUGHTS.match(text, end):
         end = match.end()
-    if not end and (closed := _END_OF_THOUGHTS.search(text)):
-        end = closed.end()
+    if not end:
+        closing_tag = _END_OF_THOUGHTS.search(text)
+        if closing_tag:
+            return closing_tag.end()
     return end
 
 
 def error_inside(answer: Any) -> Any:
-    """The answer with an error in its place that a gateway put into the choice, as its model failed while it wrote; else as it is."""
+    """Lift an error that a gateway put into the first choice, when its model failed midway, to the top level."""
     choices = answer.get("choices") if isinstance(answer, Mapping) else None
-    choice = choices[0] if isinstance(choices, list) and choices else None
-    return {"error": choice["error"]} if isinstance(choice, Mapping) and choice.get("error") else answer
+    if not isinstance(choices, list) or not choices:
+        return answer
+    if isinstance(choices[0], Mapping) and choices[0].get("error"):
+        return {"error": choices[0]["error"]}
+    return answer
 
 
 def read_completion(answer: Any) -> Reply | None:
-    """The reply in a chat completion; None if this is something else."""
+    """Parse a chat completion. Returns None for any other response."""
     if not isinstance(answer, Mapping) or "choices" not in answer:
         return None
     choices = answer["choices"]
     if not choices:
         return Reply("", FILTERED if answer.get("prompt_filter_results") else EMPTY)
     try:
-        choice, spoken = choices[0], choices[0]["message"]
-        content, refusal, finish = spoken.get("content"), spoken.get("refusal"), choice.get("finish_reason")
+        content = choices[0]["message"].get("content")
+        refusal = choices[0]["message"].get("refusal")
+        finish = choices[0].get("finish_reason")
     except (AttributeError, IndexError, KeyError, TypeError):
         return None
-    if isinstance(content, list):  # parts, some of which may be thoughts
+    if isinstance(content, list):  # content parts, some of which may be reasoning
         content = "".join(
             str(part.get("text") or "")
             for part in content
@@ -111,13 +117,10 @@ def read_completion(answer: Any) -> Reply | None:
         return Reply(text or str(refusal), REFUSED)
     if finish in _LENGTH:
         return Reply(text, CUT if text else CUT_EARLY)
+    if finish in ("content_filter", "sensitive", "safety", "SAFETY"):
+        return Reply(text, FILTERED)
     if finish not in _WHOLE:
-        return Reply(
-            text,
-            FILTERED
-            if finish in ("content_filter", "sensitive", "safety", "SAFETY")
-            else t("ended by {finish!s:.40}", finish),
-        )
+        return Reply(text, t("ended by {finish!s:.40}", finish))
     return Reply(text, "" if text else EMPTY)
 
 
@@ -129,7 +132,8 @@ _NO_CREDIT = re.compile(
     re.I,
 )
 _FILTER = re.compile(
-    r"content.?(filter|policy|management|exists risk)|moderation|flagged|inspection|invalid_prompt|unsafe|high risk|敏感|违规",
+    r"content.?(filter|policy|management|exists risk)|moderation|flagged|inspection|invalid_prompt|unsafe|high risk"
+    r"|敏感|违规",
     re.I,
 )
 _LONG = re.compile(r"context.?(length|window|size)|too (long|large)|too many (input )?tokens|maximum.*tokens", re.I)
@@ -138,25 +142,24 @@ _WRONG_KEY = re.compile(
     re.I,
 )
 _NO_MODEL = re.compile(
-    r"model_not_found|(invalid|unknown|no such) model|model\b.{0,80}\b(not exist|not found|not a valid|is not available)",
+    r"model_not_found|(invalid|unknown|no such) model"
+    r"|model\b.{0,80}\b(not exist|not found|not a valid|is not available)",
     re.I,
 )
-"""Words of the errors of OpenAI, Azure, Anthropic, Google, DeepSeek, Moonshot, Alibaba, Zhipu, OpenRouter and vLLM."""
+"""Error wordings of OpenAI, Azure, Anthropic, Google, DeepSeek, Moonshot, Alibaba, Zhipu, OpenRouter and vLLM."""
 
 
 def _all_text(answer: Any) -> str:
-    """An error's message, with its code and the setting that it is about."""
+    """Return an error's code, type, parameter and message as one text."""
     error = answer.get("error", answer) if isinstance(answer, Mapping) else None
-    names = (
-        [str(error[name]) for name in ("code", "type", "param") if error.get(name)]
-        if isinstance(error, Mapping)
-        else []
-    )
+    names = []
+    if isinstance(error, Mapping):
+        names = [str(error[name]) for name in ("code", "type", "param") if error.get(name)]
     return " ".join([*names, message(answer)])
 
 
 def judge_error(status: int, answer: Any, key: str) -> tuple[Next, str]:
-    """What to do after an error, and why; for `Next.stop`, how to mend it. `key` is the variable with the API key."""
+    """Return what to do after an API error, and why (for `stop`: the fix). `key` names the API key's variable."""
     text = _all_text(answer)
     if _NO_CREDIT.search(text) or status == 402:
         return Next.stop, "Add credit to the account. Everything so far is saved; repeat the command then."
@@ -170,8 +173,10 @@ def judge_error(status: int, answer: Any, key: str) -> tuple[Next, str]:
         return Next.stop, "Check the address and the name of the model."
     if status in (401, 403) or (status == 400 and _WRONG_KEY.search(text)):
         return Next.stop, t("Set {key} to its API key.", key)
-    if status in (400, 413, 422):
-        return Next.skip, TOO_LONG if status == 413 or _LONG.search(text) else t("refused with status {status}", status)
+    if status == 413 or (status in (400, 422) and _LONG.search(text)):
+        return Next.skip, TOO_LONG
+    if status in (400, 422):
+        return Next.skip, t("refused with status {status}", status)
     return Next.stop, "Check the address."
 
 
@@ -183,9 +188,9 @@ _REFUSED_SETTING = re.compile(
 
 
 def accepted_settings(settings: Mapping[str, Any], answer: Any) -> dict[str, Any] | None:
-    """The settings without the one that this error refuses; None if it is about something else.
+    """Return the settings without the one that this error rejects, or None if the error is about something else.
 
-    Reasoning models of OpenAI take no temperature, and `max_completion_tokens` for `max_tokens`.
+    OpenAI's reasoning models take no temperature, and `max_completion_tokens` instead of `max_tokens`.
     """
     text = _all_text(answer)
     if not _REFUSED_SETTING.search(text):

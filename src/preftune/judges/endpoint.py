@@ -1,4 +1,4 @@
-"""A judge behind an OpenAI-compatible chat API: one question for each response, and the score that its reply states."""
+"""LLM-as-a-judge over an OpenAI-compatible chat API: one request per response, with the score parsed from the reply."""
 
 from __future__ import annotations
 
@@ -35,26 +35,27 @@ class Verdict(NamedTuple):
 
 
 class Endpoint:
-    """Asks the chat model for a score."""
+    """Scores responses by prompting a chat model."""
 
     def __init__(self, config: EndpointConfig) -> None:
         try:
             self.pattern = re.compile(config.pattern) if config.pattern else None
         except re.error as error:
             raise UserError(t("this is not a regular expression: {error}", error), where="endpoint.pattern") from None
-        self.config, self.client = config, ChatClient(config, "judge")
-        facts = config.model_dump(exclude={"timeout", "attempts", "patience", "parallel", "key_from"})
-        self.facts: dict[str, Any] = without_secrets(facts)
-        """What its scores depend on."""
+        self.config = config
+        self.client = ChatClient(config, "judge")
+        settings = config.model_dump(exclude={"timeout", "attempts", "patience", "parallel", "key_from"})
+        self.facts: dict[str, Any] = without_secrets(settings)
+        """The judge's fingerprint: the settings that its scores depend on."""
         self.unscored: list[str] = []
-        """The reason of each question without a score."""
+        """One reason for each request that gave no score."""
         self._trial = Trial[Reply](lambda reply: self._read(reply).score is not None, self._useless)
         self._saved: dict[str, Verdict] = {}
         self._journal: Journal | None = None
 
     @contextmanager
     def saving(self, journal: Journal) -> Iterator[None]:
-        """Save each reply as it comes, and use those that the journal holds."""
+        """Save each reply to the journal as it arrives, and reuse those already in it."""
         self._journal = journal
         verdicts = {line["question"]: Verdict(line["reply"], line["score"], line["why"]) for line in journal.notes}
         self._saved = {question: verdict for question, verdict in verdicts.items() if verdict.why != FAILED}
@@ -63,41 +64,46 @@ class Endpoint:
         try:
             yield
         finally:
-            self._journal, self._saved = None, {}
+            self._journal = None
+            self._saved = {}
 
     def __call__(self, examples: Sequence[Example]) -> list[list[float | None]]:
-        """Scores of all responses of the records; None where a reply holds no score."""
+        """Score all responses of the records, with None where a reply holds no score."""
         verdicts = self.ask(examples)
         assert verdicts is not None
-        key = lambda example, response: self._key(self.question(example, response), images_in(example.prompt))
-        return [[verdicts[key(example, response)].score for response in example.responses] for example in examples]
+        scores = []
+        for example in examples:
+            images = images_in(example.prompt)
+            keys = [self._key(self.question(example, response), images) for response in example.responses]
+            scores.append([verdicts[key].score for key in keys])
+        return scores
 
     def ask(
         self, examples: Sequence[Example], should_stop: Callable[[], bool] = lambda: False
     ) -> Mapping[str, Verdict] | None:
-        """The verdicts on all responses, by question; None if `should_stop` ended it.
+        """Return the verdicts on all responses by question key, or None if `should_stop` interrupted.
 
-        Raises UserError if none of the first replies holds a score.
+        Raises `UserError` if none of the first replies holds a score.
         """
-        asked = (
-            (self.question(example, response), images_in(example.prompt))
-            for example in examples
-            for response in example.responses
-        )
-        questions = {self._key(*question): question for question in asked}
+        questions = {}
+        for example in examples:
+            for response in example.responses:
+                question = (self.question(example, response), images_in(example.prompt))
+                questions[self._key(*question)] = question
         missing = [key for key in questions if key not in self._saved]
         verdicts = {} if self._journal is None else self._saved
         turns = [[{"role": "user", "content": _with_images(*questions[key])}] for key in missing]
-        for at, reply in self._trial(self.client.replies(turns, should_stop)):
-            verdicts[missing[at]] = verdict = self._read(reply)
+        for index, reply in self._trial(self.client.replies(turns, should_stop)):
+            verdict = self._read(reply)
+            verdicts[missing[index]] = verdict
             if verdict.score is None:
                 self.unscored.append(verdict.why)
             if self._journal is not None:
-                self._journal.note({"question": missing[at], **verdict._asdict()})
+                self._journal.note({"question": missing[index], **verdict._asdict()})
         return verdicts if verdicts.keys() >= questions.keys() else None
 
     def question(self, example: Example, response: Response) -> str:
-        """The instruction with the record's texts filled in. Braces inside these texts stay as they are."""
+        """Fill the instruction with the record's texts. Braces inside these texts are not substituted."""
         prompt = as_text(example.prompt, chinese=is_chinese(self.config.instruction))
         values = {
             "prompt": prompt,
@@ -107,24 +113,25 @@ class Endpoint:
         return re.sub(r"\{(prompt|response|answer)\}", lambda match: values[match[1]], self.config.instruction)
 
     def _key(self, question: str, images: Sequence[str] = ()) -> str:
-        """The question as the journal knows it."""
+        """Return the question's key in the journal."""
         return hashlib.sha256(json.dumps([self.facts, question, *images]).encode()).hexdigest()[:32]
 
     def _read(self, reply: Reply) -> Verdict:
-        score = None if reply.why else read_score(reply.text, self.config.lowest, self.config.highest, self.pattern)
-        return Verdict(reply.text, score, reply.why or ("" if score is not None else "no score in the reply"))
+        if reply.why:
+            return Verdict(reply.text, None, reply.why)
+        score = read_score(reply.text, self.config.lowest, self.config.highest, self.pattern)
+        if score is None:
+            return Verdict(reply.text, None, "no score in the reply")
+        return Verdict(reply.text, score)
 
     def _useless(self, last: Reply, count: int) -> UserError:
-        shown = (
-            t("the last one is {text!r}", last.text.strip()[:120])
-            if last.text
-            else t("the last one was {why}", t(last.why))
-        )
-        fix = (
-            "Raise max_tokens of the endpoint."
-            if last.is_cut
-            else "Change instruction, lowest, highest or pattern of the endpoint."
-        )
+        if last.text:
+            shown = t("the last one is {text!r}", last.text.strip()[:120])
+        else:
+            shown = t("the last one was {why}", t(last.why))
+        fix = "Change instruction, lowest, highest or pattern of the endpoint."
+        if last.is_cut:
+            fix = "Raise max_tokens of the endpoint."
         what = "none of the judge's first {n} replies holds a score from {lowest:g} to {highest:g}; {shown}"
         return UserError(
             t(what, count, self.config.lowest, self.config.highest, shown), where=self.client.shown, fix=fix
@@ -132,15 +139,18 @@ class Endpoint:
 
 
 def _with_images(question: str, images: Sequence[str]) -> str | list[dict[str, Any]]:
-    """The question after the images that it is about."""
-    return [*map(image_part, images), {"type": "text", "text": question}] if images else question
+    """Return the message content: the images, if any, followed by the question."""
+    if not images:
+        return question
+    return [*map(image_part, images), {"type": "text", "text": question}]
 
 
 def as_text(prompt: str | Sequence[Message], *, chinese: bool = False) -> str:
-    """A conversation as text for the judge; in a Chinese question the roles have Chinese names."""
+    """Format a conversation as a transcript for the judge, with Chinese role names if `chinese`."""
     if isinstance(prompt, str):
         return prompt
-    roles, colon = (_CHINESE_ROLES, "：") if chinese else (_ROLES, ": ")
+    roles = _CHINESE_ROLES if chinese else _ROLES
+    colon = "：" if chinese else ": "
     return "\n\n".join(f"{roles.get(turn.role, turn.role)}{colon}{readable(turn)}" for turn in prompt)
 
 
@@ -159,24 +169,28 @@ _FORMS = tuple(
 
 
 def read_score(reply: str, lowest: float, highest: float, pattern: re.Pattern[str] | None = None) -> float | None:
-    """The score in a judge's reply: "7", "[[7]]", "Score: 7", or "7/10" where 10 is `highest`.
+    """Parse the score in a judge's reply: "7", "[[7]]", "Score: 7", or "7/10" where 10 is `highest`.
 
-    None when the reply has none of these forms, several different scores in one, or a score outside of the scale. With a `pattern`, the
-    score is the first group of its last match.
+    Returns None if the reply has none of these forms, several different scores in one form, or a score outside the
+    scale. With a `pattern`, the score is the first group of its last match.
     """
-    found: set[tuple[str, str | None]] = set()
+    candidates: set[tuple[str, str | None]] = set()
     if pattern is not None:
         for match in pattern.finditer(reply):
-            found = {(match[1] if pattern.groups else match[0], None)}
+            candidates = {(match[1] if pattern.groups else match[0], None)}
     else:
         plain = re.sub(r"[*_`\"']+", "", reply)
         for form in _FORMS:
-            found = found or {(match["score"], match["of"]) for match in form.finditer(plain)}
-    if len(found) != 1:
+            candidates = {(match["score"], match["of"]) for match in form.finditer(plain)}
+            if candidates:
+                break
+    if len(candidates) != 1:
         return None
-    number, of = found.pop()
+    number, out_of = candidates.pop()
     try:
         score = float(number)
     except (TypeError, ValueError):  # a pattern may match anything
         return None
-    return score if lowest <= score <= highest and (of is None or float(of) == highest) else None
+    if lowest <= score <= highest and (out_of is None or float(out_of) == highest):
+        return score
+    return None

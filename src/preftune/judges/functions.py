@@ -1,7 +1,7 @@
-"""Reward functions as TRL calls them: `f(prompts, completions, **columns)` gets lists and returns one number per completion.
+"""TRL-style reward functions: `f(prompts, completions, **columns)` takes lists and returns one number per completion.
 
-`prompts` and `completions` are texts, or lists of messages where the prompt is a chat. Every further column of the data is a list too;
-`images` has the Pillow images of each prompt.
+`prompts` and `completions` are texts, or lists of messages if the prompt is a chat. Every other column of the data is
+a list too; `images` holds the Pillow images of each prompt.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from preftune.errors import UserError
 from preftune.language import t
 
 TOKEN_IDS = "completion_ids"
-"""Key in a response's `meta`: its token ids. Only reinforcement learning knows them."""
+"""Key of the token ids in a response's `meta`. They are known only in reinforcement learning."""
 DIALOGUE = "dialogue"
-"""Key in a response's `meta`: the `Dialogue` of a response of several turns, as plain data."""
+"""Key of a multi-turn response's `Dialogue`, as plain data, in its `meta`."""
 _LISTS = {"prompts", "completions", "environments", TOKEN_IDS}
 _ANSWERS = ("answer", "solution", "ground_truth")
 _PLACES = ("reference_answer", "source", "annotator")
-"""Columns that have a place of their own in a record."""
+"""Columns that are fields of a record rather than part of its `meta`."""
 _FILLED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 
 @dataclass(frozen=True)
 class TrainerState:
-    """Where the training is, by the names that functions for TRL read: those of `transformers`."""
+    """Training progress, under the `transformers` names that TRL reward functions read."""
 
     global_step: int = 0
     max_steps: int = 1
@@ -42,41 +42,42 @@ class TrainerState:
 
 
 def takes_lists(function: Callable[..., Any]) -> bool:
-    """Whether the function is written as for TRL: it has a parameter `prompts`, `completions` or `completion_ids`, or takes only `**`."""
+    """Return whether a function is TRL-style: it takes `prompts`, `completions`, `completion_ids` or only `**`."""
     parameters = inspect.signature(function).parameters.values()
-    only_keywords = [one.kind for one in parameters] == [inspect.Parameter.VAR_KEYWORD]
-    return only_keywords or any(one.name in _LISTS for one in parameters)
+    only_keywords = [parameter.kind for parameter in parameters] == [inspect.Parameter.VAR_KEYWORD]
+    return only_keywords or any(parameter.name in _LISTS for parameter in parameters)
 
 
 class ListFunction:
-    """A judge that calls such a function once for all responses of the given records."""
+    """A judge that calls a TRL-style reward function once for all responses of the given records."""
 
     def __init__(self, function: Callable[..., Any], name: str, options: Mapping[str, Any]) -> None:
-        self.function, self.name, self.options = function, name, options
+        self.function = function
+        self.name = name
+        self.options = options
         self.state = TrainerState()
         self.logged: list[tuple[str, float]] = []
-        """Metrics that the function gave to `log_metric`."""
+        """Metrics that the function passed to `log_metric`."""
         self.columns: set[str] = set()
-        """What the data has: a column may be empty in all records of a call."""
+        """All columns seen in the data, since a column may be empty in every record of one call."""
         parameters = inspect.signature(function).parameters.values()
-        self.takes = {one.name for one in parameters if one.kind in _FILLED}
-        self.needs = [
-            one.name
-            for one in parameters
-            if one.kind in _FILLED and one.default is one.empty and one.name not in options
-        ]
-        self.takes_all = any(one.kind is one.VAR_KEYWORD for one in parameters)
-        unknown = [] if self.takes_all else [option for option in options if option not in self.takes]
+        named = [parameter for parameter in parameters if parameter.kind in _FILLED]
+        self.takes = {parameter.name for parameter in named}
+        required = [parameter.name for parameter in named if parameter.default is parameter.empty]
+        self.needs = [parameter for parameter in required if parameter not in options]
+        self.takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+        unknown = [option for option in options if not self.takes_all and option not in self.takes]
         if unknown:
             what = t("the reward function has no parameter {name!r}", unknown[0])
             raise UserError(what, where=name, fix="Correct the judge's `options`.")
 
     def __call__(self, examples: Sequence[Example]) -> list[list[float | None]]:
-        """The scores of each record's responses; None where the function gives none."""
+        """Score each record's responses, with None where the function gives no reward."""
         arguments = {**self._arguments(examples), **self.options}
         try:
             returned = self.function(**arguments)
-            returned = _result(returned) if inspect.iscoroutine(returned) else returned
+            if inspect.iscoroutine(returned):
+                returned = _result(returned)
             if returned is None:
                 raise UserError(
                     "the reward function returned nothing",
@@ -89,12 +90,12 @@ class ListFunction:
             raise
         except Exception as error:  # a user's function may raise anything
             what = t("the reward function {name} fails: {kind}: {error}", self.name, type(error).__name__, error)
-            talks = any(isinstance(one, list) for one in arguments.get("completions", ()))
-            fix = (
-                'In a conversation a completion is a list of messages, as in TRL: its text is completion[0]["content"].'
-                if talks
-                else ""
-            )
+            fix = ""
+            if any(isinstance(completion, list) for completion in arguments.get("completions", ())):
+                fix = (
+                    "In a conversation a completion is a list of messages, as in TRL: "
+                    'its text is completion[0]["content"].'
+                )
             raise UserError(what, where=examples[0].where if examples else "", fix=fix) from error
         count = sum(len(example.responses) for example in examples)
         if len(rewards) != count:
@@ -104,18 +105,23 @@ class ListFunction:
         return [[next(numbers) for _ in example.responses] for example in examples]
 
     def _arguments(self, examples: Sequence[Example]) -> dict[str, Any]:
-        """The lists that the function takes. Raises UserError if it needs one that the data lacks."""
-        log_metric = lambda name, value: self.logged.append((str(name), float(value)))
+        """Build the function's keyword arguments. Raises `UserError` if it needs a column that the data lacks."""
+
+        def log_metric(name: object, value: float) -> None:
+            self.logged.append((str(name), float(value)))
+
         self.columns |= columns_of(examples)
         known = columns(examples)
         known |= {name: [None] * len(known["prompts"]) for name in sorted(self.columns - known.keys())}
         known |= {"trainer_state": self.state, "log_metric": log_metric, "log_extra": lambda column, values: None}
         if "images" in self.columns and (self.takes_all or "images" in self.takes):
-            known["images"] = [
-                list(map(open_image, images_in(example.prompt))) for example in examples for _ in example.responses
-            ]
+            known["images"] = []
+            for example in examples:
+                for _ in example.responses:
+                    known["images"].append(list(map(open_image, images_in(example.prompt))))
         if "reference_answer" in known:
-            known = {**{name: known["reference_answer"] for name in _ANSWERS if name in self.takes}, **known}
+            aliases = {name: known["reference_answer"] for name in _ANSWERS if name in self.takes}
+            known = aliases | known
         missing = [name for name in self.needs if name not in known]
         if TOKEN_IDS in missing:
             what = t("the reward function asks for {name}, which are known only in reinforcement learning", TOKEN_IDS)
@@ -131,70 +137,69 @@ class ListFunction:
 
 
 def columns_of(examples: Sequence[Example]) -> set[str]:
-    """The columns of which these records have something, and `images`."""
-    found = {name for example in examples for name in example.meta if name not in ("prompt", "completion")}
-    found |= {name for name in _PLACES if any(getattr(example, name) is not None for example in examples)}
-    return found | ({"images"} if any(images_in(example.prompt) for example in examples) else set())
+    """Return the names of the columns for which these records have values, including `images`."""
+    names = {name for example in examples for name in example.meta} - {"prompt", "completion"}
+    for name in _PLACES:
+        if any(getattr(example, name) is not None for example in examples):
+            names.add(name)
+    if any(images_in(example.prompt) for example in examples):
+        names.add("images")
+    return names
 
 
 def columns(examples: Sequence[Example]) -> dict[str, Any]:
-    """What a function gets by name: one value for each response, so that the values of a record are repeated.
+    """Return a reward function's column arguments, with one value per response.
 
-    Each is a copy: a function or an environment may change a list that it gets, and the run reads the record again.
+    Values are copied, because a function or environment may mutate them and the run reads the record again.
     """
     pairs = [(example, response) for example in examples for response in example.responses]
-    names = dict.fromkeys(name for example in examples for name in example.meta)
-    found = {
-        name: [deepcopy(example.meta.get(name)) for example, _ in pairs]
-        for name in names
-        if name not in ("prompt", "completion")
-    }
-    for name in _PLACES:
-        if any(getattr(example, name) is not None for example in examples):
-            found[name] = [getattr(example, name) for example, _ in pairs]
-    if pairs and all(TOKEN_IDS in response.meta for _, response in pairs):
-        found[TOKEN_IDS] = [list(response.meta[TOKEN_IDS]) for _, response in pairs]
-    if pairs and all(DIALOGUE in response.meta for _, response in pairs):
-        found["environments"] = [_environment(response.meta[DIALOGUE]) for _, response in pairs]
-    return {
+    arguments: dict[str, Any] = {
         "prompts": [example.plain_prompt for example, _ in pairs],
         "completions": [_completion(example, response) for example, response in pairs],
-        **found,
     }
+    for name in dict.fromkeys(name for example in examples for name in example.meta):
+        if name not in ("prompt", "completion"):
+            arguments[name] = [deepcopy(example.meta.get(name)) for example, _ in pairs]
+    for name in _PLACES:
+        if any(getattr(example, name) is not None for example in examples):
+            arguments[name] = [getattr(example, name) for example, _ in pairs]
+    if pairs and all(TOKEN_IDS in response.meta for _, response in pairs):
+        arguments[TOKEN_IDS] = [list(response.meta[TOKEN_IDS]) for _, response in pairs]
+    if pairs and all(DIALOGUE in response.meta for _, response in pairs):
+        arguments["environments"] = [_environment(response.meta[DIALOGUE]) for _, response in pairs]
+    return arguments
 
 
 def _environment(dialogue: Mapping[str, Any]) -> SimpleNamespace:
-    """An environment as it was at the end of its conversation: what a reward function for TRL reads of it."""
+    """Return a snapshot of an environment at the end of its episode, as TRL reward functions read it."""
     return SimpleNamespace(**{"get_reward": lambda: dialogue["reward"], **dialogue["state"]})
 
 
 def row_of(example: Example) -> dict[str, Any]:
-    """The columns of one record, as an environment gets them: `prompt`, and what else the data has."""
+    """Return one record as the row that an environment gets: `prompt` and the other columns of the data."""
     known = columns([replace(example, responses=(Response(""),))])
-    answers = {} if example.reference_answer is None else dict.fromkeys(_ANSWERS, example.reference_answer)
-    left_out = ("prompts", "completions")
-    return {
-        **answers,
-        "prompt": known["prompts"][0],
-        **{name: values[0] for name, values in known.items() if name not in left_out},
-    }
+    row: dict[str, Any] = {}
+    if example.reference_answer is not None:
+        row = dict.fromkeys(_ANSWERS, example.reference_answer)
+    row["prompt"] = known["prompts"][0]
+    return row | {name: values[0] for name, values in known.items() if name not in ("prompts", "completions")}
 
 
 def _completion(example: Example, response: Response) -> str | list[dict[str, Any]]:
     if DIALOGUE in response.meta:
         dialogue = response.meta[DIALOGUE]
-        content = lambda turn: dialogue.get("lists", {}).get(
-            turn.get("tool_call_id"), turn["content"]
-        )  # as TRL gives them
-        return [{**turn, "content": content(turn)} for turn in dialogue["messages"]]
+        results = dialogue.get("lists", {})  # tool results that are lists, as TRL passes them
+        return [
+            {**turn, "content": results.get(turn.get("tool_call_id"), turn["content"])} for turn in dialogue["messages"]
+        ]
     if isinstance(example.prompt, str):
-        return (
-            response.text.strip() if TOKEN_IDS in response.meta else response.text
-        )  # the space before a sampled text is no part of it
+        if TOKEN_IDS in response.meta:
+            return response.text.strip()  # the space before a sampled text is not part of it
+        return response.text
     return [{"role": "assistant", "content": response.text}]
 
 
 def _result(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Wait for an `async` function. It gets a thread of its own, because a notebook's thread has a running event loop."""
+    """Run an `async` function in a separate thread, because a notebook's thread already has a running event loop."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, coroutine).result()

@@ -1,4 +1,4 @@
-"""A judge is a function from records to scores. Open one from a config, call it, or score a whole file with it."""
+"""Judges (reward sources) map records to scores. This module loads, combines and calls them, and scores whole files."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ from preftune.runs.manifest import without_secrets
 from preftune.sampling.journal import Journal
 
 Judge = Callable[[Sequence[Example]], Sequence[Sequence[float | None] | np.ndarray]]
-"""Records -> N scores for each record. None: the response cannot be scored; `ask` turns it into NaN."""
+"""Records -> N scores per record. None means that a response cannot be scored; `call_judge` turns it into NaN."""
 
 CHUNK = 32
-"""Records scored at once. Their scores are lost if the process is killed, but no reply of a model behind an API is."""
+"""Records scored at once. Their scores are lost if the process is killed, but API replies are saved one by one."""
 
 
 @dataclass(frozen=True)
@@ -49,45 +49,50 @@ class Parts:
     scoring: Scoring
 
     def each(self, examples: Sequence[Example]) -> list[dict[str, np.ndarray]]:
-        """The scores of each record by each part."""
+        """Return each record's scores by part."""
         part_scores = {name: ask(judge, examples, name) for name, judge in self.judges.items()}
-        return [{name: part_scores[name][i] for name in part_scores} for i in range(len(examples))]
+        by_record = []
+        for index in range(len(examples)):
+            by_record.append({name: scores[index] for name, scores in part_scores.items()})
+        return by_record
 
     def combine(self, part_scores: Mapping[str, np.ndarray]) -> np.ndarray:
-        """[N] combined scores: the sum over the parts that could score the response, or NaN (see `unscorable`)."""
+        """Return the [N] weighted sum over the parts that gave a score, or NaN (see `unscorable_mask`)."""
         stacked = torch.from_numpy(np.stack([part_scores[name] for name in self.scoring.attributes], axis=-1))
         known = stacked.nan_to_num()
         combined: np.ndarray = self.scoring.combine(known if self.scoring.heads > 1 else known[..., 0]).numpy()
-        both = () if self.scoring.safety is None else self.scoring.attributes
+        required = () if self.scoring.safety is None else self.scoring.attributes
         weights = dict(zip(self.scoring.attributes, self.scoring.weights, strict=False))
-        return np.where(unscorable(part_scores, weights, both), np.nan, combined)
+        return np.where(unscorable(part_scores, weights, required), np.nan, combined)
 
     def __call__(self, examples: Sequence[Example]) -> list[list[float | None]]:
-        """The combined score of every response."""
-        return [_json(self.combine(one)) for one in self.each(examples)]
+        """Return the combined score of every response."""
+        return [_json(self.combine(part_scores)) for part_scores in self.each(examples)]
 
 
 def unscorable(
     part_scores: Mapping[str, np.ndarray], weights: Mapping[str, float], needed: Collection[str] = ()
 ) -> np.ndarray:
-    """Which responses have no combined score: a `needed` part has none, or all other parts with a weight have none.
+    """Mark the responses without a combined score: a `needed` part has none, or no other weighted part has one.
 
-    `part_scores` holds one array for each part, with NaN for unknown scores. Parts without an entry in `weights` have weight 1.
+    `part_scores` holds one array per part, with NaN for unknown scores. Parts missing from `weights` have weight 1.
     """
     unknown = {name: np.isnan(values) for name, values in part_scores.items()}
-    added = [one for name, one in unknown.items() if name not in needed and weights.get(name, 1.0) != 0]
-    lacking = [unknown[name] for name in needed] + ([np.all(added, axis=0)] if added else [])
+    lacking = [unknown[name] for name in needed]
+    optional = [mask for name, mask in unknown.items() if name not in needed and weights.get(name, 1.0) != 0]
+    if optional:
+        lacking.append(np.all(optional, axis=0))
     return np.any(lacking, axis=0)
 
 
 def _json(scores: np.ndarray) -> list[float | None]:
-    """Scores for JSON: None instead of NaN."""
+    """Convert scores for JSON, with None instead of NaN."""
     return [None if math.isnan(score) else score for score in scores.tolist()]
 
 
 @dataclass
 class Opened:
-    """A judge that is ready. `facts` holds everything that its scores depend on, to recognise unfinished scores of the same judge."""
+    """A loaded judge. `facts` is its fingerprint: all that its scores depend on, to recognise resumable scoring."""
 
     judge: Judge
     facts: dict[str, Any]
@@ -95,27 +100,27 @@ class Opened:
 
     @property
     def unscored(self) -> str:
-        """Why models behind an API gave no score, as `3 filtered by the provider, 1 empty`."""
-        return reasons_of(why for one in endpoints(self.judge) for why in one.unscored)
+        """Why API judges gave no score, as in `3 filtered by the provider, 1 empty`."""
+        return reasons_of(why for endpoint in endpoints(self.judge) for why in endpoint.unscored)
 
 
 def parts_of(judge: Judge) -> list[Judge]:
-    """The parts of a judge; one without parts is its only part."""
+    """Return the parts of a combined judge, or a list with the judge itself."""
     return [*judge.judges.values()] if isinstance(judge, Parts) else [judge]
 
 
 def functions(judge: Judge) -> list[ListFunction]:
-    """The reward functions for TRL among the parts of a judge."""
+    """Return the TRL-style reward functions among the parts of a judge."""
     return [part for part in parts_of(judge) if isinstance(part, ListFunction)]
 
 
 def endpoints(judge: Judge) -> list[Endpoint]:
-    """The models behind an API among the parts of a judge."""
+    """Return the API judges among the parts of a judge."""
     return [part for part in parts_of(judge) if isinstance(part, Endpoint)]
 
 
 def check_records(judge: Judge, examples: Sequence[Example]) -> None:
-    """Raise UserError for a record that the judge cannot use, before any response is sampled or scored."""
+    """Raise `UserError` for a record that the judge cannot use, before any response is sampled or scored."""
     for part in parts_of(judge):
         if isinstance(part, CheckedTests):
             part.check(examples)
@@ -130,19 +135,21 @@ def open_judge(
     tokens_per_microbatch: int = 4096,
     any_length: bool = False,
 ) -> Opened:
-    """Open the judge of a config. Raises UserError if a rule or a model cannot be used.
+    """Load the judge of a config. Raises `UserError` if a rule or a model cannot be used.
 
-    A reward model refuses records that are longer than `max_length`. In training `any_length` lets it read them: its tokens of a response
-    may be more than the policy's, and the run must not end for that.
+    A reward model rejects records longer than `max_length`. Training passes `any_length` to allow them: the reward
+    model may need more tokens for a response than the policy did, which must not end the run.
     """
     sizes = {"max_length": max_length, "tokens_per_microbatch": tokens_per_microbatch, "any_length": any_length}
     if config.principles is not None:
         return _principles(Path(config.principles), str(config.principles_model), compute)
-    open_part = partial(_part, how={"compute": compute, "device": device, **sizes})
+    open_part = partial(_part, model_options={"compute": compute, "device": device, **sizes})
     if not config.parts:
         return open_part(config)
     parts = {name: open_part(part) for name, part in config.parts.items()}
-    weights = () if config.safety else tuple(config.weights.get(name, 1.0) for name in parts)
+    weights: tuple[float, ...] = ()
+    if not config.safety:
+        weights = tuple(config.weights.get(name, 1.0) for name in parts)
     scoring = Scoring(tuple(parts), weights, safety=config.safety, threshold=config.safety_threshold)
     facts = {name: part.facts for name, part in parts.items()} | {"scoring": scoring.to_config()}
     notices = [notice for part in parts.values() for notice in part.notices]
@@ -150,13 +157,13 @@ def open_judge(
 
 
 def _principles(file: Path, model: str, compute: torch.dtype) -> Opened:
-    """A part for each principle; the score of a response is the mean probability that it keeps them."""
+    """Load a judge with one part per principle. The score is the mean probability that a response follows them."""
     judges, facts = open_principles(file, model, "bf16" if compute == torch.bfloat16 else "fp32")
     return Opened(Parts(judges, Scoring(tuple(judges), (1 / len(judges),) * len(judges))), facts)
 
 
-def _part(part: PartConfig, how: Mapping[str, Any]) -> Opened:
-    """One judge; `how` a reward model computes."""
+def _part(part: PartConfig, model_options: Mapping[str, Any]) -> Opened:
+    """Load a single judge. `model_options` apply if it is a reward model."""
     if part.endpoint is not None:
         endpoint = Endpoint(part.endpoint)
         return Opened(endpoint, endpoint.facts)
@@ -173,55 +180,63 @@ def _part(part: PartConfig, how: Mapping[str, Any]) -> Opened:
         return Opened(judge, without_secrets(facts))
     if part.options:
         raise UserError("`options` are for rules, but this is a model", where=part.use, fix="Remove `options`.")
-    source, how = load.locate(part.use), {**how, "label": part.label}
-    model: Encoder | Classifier = (
-        Encoder(source, **how) if load.reads_both_ways(source) else Classifier(part.use, **how)
-    )
-    facts = {"model": model.fingerprint, "max_length": how["max_length"], "precision": str(how["compute"])}
+    source = load.locate(part.use)
+    model: Encoder | Classifier
+    if load.reads_both_ways(source):
+        model = Encoder(source, label=part.label, **model_options)
+        notices = []
+    else:
+        model = Classifier(part.use, label=part.label, **model_options)
+        notices = model.model.backbone.notices
+    facts = {
+        "model": model.fingerprint,
+        "max_length": model_options["max_length"],
+        "precision": str(model_options["compute"]),
+    }
     if part.label:
         facts["label"] = part.label
-    return Opened(model, facts, model.model.backbone.notices if isinstance(model, Classifier) else [])
+    return Opened(model, facts, notices)
 
 
 def ask(judge: Judge, examples: Sequence[Example], name: str = "the judge") -> Values:
-    """The judge's scores, one [N] array for each record, with NaN for responses that cannot be scored (None).
+    """Call a judge and return one [N] array per record, with NaN for responses that cannot be scored.
 
-    Raises UserError if the judge fails or returns anything but N finite numbers or None.
+    Raises `UserError` if the judge fails or returns anything but N finite numbers or None.
     """
-    if not getattr(judge, "sees_images", True) and (
-        seen := next((one for one in examples if images_in(one.prompt)), None)
-    ):
-        fix = "Use a reward model that reads images, a model behind an API, or a function."
-        raise UserError(t("{name} reads text alone, and the prompts have images", name), where=seen.where, fix=fix)
+    if not getattr(judge, "sees_images", True):
+        for example in examples:
+            if images_in(example.prompt):
+                what = t("{name} reads text alone, and the prompts have images", name)
+                fix = "Use a reward model that reads images, a model behind an API, or a function."
+                raise UserError(what, where=example.where, fix=fix)
+    where = examples[0].where if examples else ""
     try:
         returned = list(judge(examples))
     except UserError:
         raise
     except Exception as error:  # a user's function may raise anything
-        where = examples[0].where if examples else ""
         raise UserError(t("{name} fails: {kind}: {error}", name, type(error).__name__, error), where=where) from error
     if len(returned) != len(examples):
         what = t("{name} returned scores for {given} records instead of {asked}", name, len(returned), len(examples))
-        raise UserError(what, where=examples[0].where if examples else "")
-    scores = []
-    for example, given in zip(examples, returned, strict=True):
-        try:
-            array = np.asarray(given, dtype=np.float64)
-        except (TypeError, ValueError):
-            raise UserError(
-                t("{name} returned something else than numbers: {given!r:.80}", name, given), where=example.where
-            ) from None
-        if array.shape != (len(example.responses),):
-            what = t("{name} returned {given} scores for {n} responses", name, array.size, len(example.responses))
-            raise UserError(what, where=example.where, fix="It must return one number for each response, in order.")
-        wrong = np.flatnonzero(~np.isfinite(array) & [value is not None for value in given])
-        if len(wrong):
-            at = int(wrong[0])
-            raise UserError(
-                t("{name} returned the score {score} for response {number}", name, array[at], at + 1),
-                where=example.where,
-            )
-        scores.append(array)
+        raise UserError(what, where=where)
+    return [_validate_scores(given, example, name) for example, given in zip(examples, returned, strict=True)]
+
+
+def _validate_scores(given: Sequence[float | None] | np.ndarray, example: Example, name: str) -> np.ndarray:
+    """Convert what the judge `name` returned for one record to an [N] array."""
+    try:
+        scores = np.asarray(given, dtype=np.float64)
+    except (TypeError, ValueError):
+        what = t("{name} returned something else than numbers: {given!r:.80}", name, given)
+        raise UserError(what, where=example.where) from None
+    if scores.shape != (len(example.responses),):
+        what = t("{name} returned {given} scores for {n} responses", name, scores.size, len(example.responses))
+        raise UserError(what, where=example.where, fix="It must return one number for each response, in order.")
+    invalid = np.flatnonzero(~np.isfinite(scores) & [value is not None for value in given])
+    if len(invalid):
+        index = int(invalid[0])
+        what = t("{name} returned the score {score} for response {number}", name, scores[index], index + 1)
+        raise UserError(what, where=example.where)
     return scores
 
 
@@ -234,26 +249,26 @@ def score(
     on_done: Callable[[int], None] = lambda done: None,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> list[Example] | None:
-    """The records with the judge's scores, or None if `should_stop` ended it. Scores in the journal are used again.
+    """Return the records with the judge's scores, or None if `should_stop` interrupted. Journalled scores are reused.
 
-    New scores replace old ones, or are added to them under the name `attribute`. The scores by each part of a judge go to the responses'
-    `meta`, under `scores`; those of a solution's steps, by a process reward model, under `step_scores`.
+    New scores replace old ones, or are added under the name `attribute`. A response's `meta` gets the scores of a
+    judge's parts under `scores`, and a process reward model's step scores under `step_scores`.
     """
     missing = [i for i in range(len(examples)) if str(i) not in journal.done]
     check_records(judge, [examples[i] for i in missing])
     on_done(len(examples) - len(missing))
-    asked = endpoints(judge)
+    api_judges = endpoints(judge)
     for function in functions(judge):
         function.columns |= columns_of(examples)
-    chunk = max([CHUNK, *(4 * endpoint.config.parallel for endpoint in asked)])
+    chunk = max([CHUNK, *(4 * endpoint.config.parallel for endpoint in api_judges)])
     chunk = min([chunk, *(part.at_once for part in parts_of(judge) if isinstance(part, Keeps))])
     with ExitStack() as saving:
-        for endpoint in asked:
+        for endpoint in api_judges:
             saving.enter_context(endpoint.saving(journal))
         for start in range(0, len(missing), chunk):
             part = missing[start : start + chunk]
             records = [examples[i] for i in part]
-            if should_stop() or any(endpoint.ask(records, should_stop) is None for endpoint in asked):
+            if should_stop() or any(endpoint.ask(records, should_stop) is None for endpoint in api_judges):
                 return None
             _score_part(part, records, judge, journal)
             on_done(len(journal.done))
@@ -261,12 +276,12 @@ def score(
 
 
 def _score_part(indices: Sequence[int], examples: Sequence[Example], judge: Judge, journal: Journal) -> None:
-    """Score some records and write them to the journal. If one fails, the scores of the others before it are saved."""
+    """Score records and write them to the journal. If one fails, bisect so that those before it are still saved."""
     try:
-        each, steps = None, None
+        by_part = steps = None
         if isinstance(judge, Parts):
-            each = judge.each(examples)
-            scores: Sequence[np.ndarray] = [judge.combine(one) for one in each]
+            by_part = judge.each(examples)
+            scores: Sequence[np.ndarray] = [judge.combine(part_scores) for part_scores in by_part]
         elif isinstance(judge, Classifier) and judge.per:
             steps = judge.steps(examples)
             scores = judge.of_solutions(steps)
@@ -279,17 +294,17 @@ def _score_part(indices: Sequence[int], examples: Sequence[Example], judge: Judg
         _score_part(indices[:half], examples[:half], judge, journal)
         _score_part(indices[half:], examples[half:], judge, journal)
         return
-    for at, index in enumerate(indices):
-        more: dict[str, Any] = {}
-        if each:
-            more["parts"] = {name: _json(values) for name, values in each[at].items()}
+    for position, index in enumerate(indices):
+        entry: dict[str, Any] = {"prompt": str(index), "number": 0, "scores": _json(scores[position])}
+        if by_part:
+            entry["parts"] = {name: _json(values) for name, values in by_part[position].items()}
         if steps:
-            more["steps"] = [values.tolist() for values in steps[at]]
-        journal.add({"prompt": str(index), "number": 0, "scores": _json(scores[at]), **more})
+            entry["steps"] = [values.tolist() for values in steps[position]]
+        journal.add(entry)
 
 
 def _with(example: Example, scored: Mapping[str, Any], attribute: str | None) -> Example:
-    """The record with its new scores."""
+    """Return the record with the scores of a journal entry."""
     responses = []
     for n, (response, value) in enumerate(zip(example.responses, scored["scores"], strict=True)):
         meta = dict(response.meta)
@@ -302,44 +317,71 @@ def _with(example: Example, scored: Mapping[str, Any], attribute: str | None) ->
 
 
 def _merged(score: object, attribute: str | None, value: float | None) -> float | dict[str, float] | None:
-    """The new score, or all scores by attribute; None if there is no score."""
+    """Return the new score, or all scores by attribute. Returns None if there is no score."""
     if attribute is None:
         return value
-    others: dict[str, Any] = dict(score) if isinstance(score, Mapping) else {} if score is None else {"overall": score}
-    others.pop(attribute, None)
-    return {**others, **({} if value is None else {attribute: value})} or None
+    scores: dict[str, Any] = {}
+    if isinstance(score, Mapping):
+        scores = dict(score)
+    elif score is not None:
+        scores = {"overall": score}
+    scores.pop(attribute, None)
+    if value is not None:
+        scores[attribute] = value
+    return scores or None
 
 
 def without_score(examples: Sequence[Example], attribute: str | None = None) -> int:
-    """Number of responses without a score, or without a score for this attribute."""
-    own = lambda score: score.get(attribute) if isinstance(score, Mapping) and attribute is not None else score
-    return sum(own(response.score) is None for example in examples for response in example.responses)
+    """Count the responses without a score, or without a score for this attribute."""
+    count = 0
+    for example in examples:
+        for response in example.responses:
+            value = response.score
+            if isinstance(value, Mapping) and attribute is not None:
+                value = value.get(attribute)
+            if value is None:
+                count += 1
+    return count
 
 
 def inputs(facts: Mapping[str, Any], name: str) -> dict[str, str]:
-    """Hashes of a judge's weights, or of the user's code, as `judge.use` or `judge.parts.a.use`: what a run must find when it goes on.
+    """Return the hashes of a judge's weights or custom code, which must match when a run is resumed.
 
+    The keys are settings such as `judge.use` or `judge.parts.a.use`.
     The judge's settings are in the run's config, and built-in rules belong to Preftune.
     """
     if isinstance(facts.get("rule"), str):  # and not a part of that name
-        return {} if facts["rule"] in RULES else {f"{name}.use": facts["code"]}
+        if facts["rule"] in RULES:
+            return {}
+        return {f"{name}.use": facts["code"]}
     if isinstance(facts.get("precision"), str):
         return {f"{name}.use": facts["model"]}
     if isinstance(facts.get("principles"), str):
         return {f"{name}.principles": facts["principles"]}
-    parts = {part: inner for part, inner in facts.items() if part != "scoring" and isinstance(inner, Mapping)}
-    return {key: value for part, inner in parts.items() for key, value in inputs(inner, f"{name}.parts.{part}").items()}
+    hashes: dict[str, str] = {}
+    for part, part_facts in facts.items():
+        if part != "scoring" and isinstance(part_facts, Mapping):
+            hashes |= inputs(part_facts, f"{name}.parts.{part}")
+    return hashes
 
 
 def header(examples: Sequence[Example], opened: Opened) -> dict[str, Any]:
-    """The first line of a journal of scores: which records and which judge it belongs to. Rules also read answers and other columns."""
-    digest = lambda value: hashlib.sha256(json.dumps(value, ensure_ascii=True, default=str).encode()).hexdigest()
-    texts = [[_prompt(example), [response.text for response in example.responses]] for example in examples]
-    facts = {"scores": 1, "records": digest(texts), "judge": json.loads(json.dumps(opened.facts))}
+    """Return the first line of a score journal, which identifies the records and the judge."""
+    texts = []
+    for example in examples:
+        texts.append([_prompt(example), [response.text for response in example.responses]])
+    facts = {"scores": 1, "records": _hash_json(texts), "judge": json.loads(json.dumps(opened.facts))}
     if any("rule" in part for part in (opened.facts, *opened.facts.values()) if isinstance(part, Mapping)):
-        facts["columns"] = digest([[example.reference_answer, example.meta] for example in examples])
+        # Rules also read reference answers and other columns.
+        facts["columns"] = _hash_json([[example.reference_answer, example.meta] for example in examples])
     return facts
 
 
+def _hash_json(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value, ensure_ascii=True, default=str).encode()).hexdigest()
+
+
 def _prompt(example: Example) -> Any:
-    return example.prompt if isinstance(example.prompt, str) else [[turn.role, turn.content] for turn in example.prompt]
+    if isinstance(example.prompt, str):
+        return example.prompt
+    return [[turn.role, turn.content] for turn in example.prompt]

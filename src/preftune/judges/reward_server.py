@@ -1,7 +1,7 @@
-"""A reward server: a reward model or a program behind HTTP, asked as OpenRLHF and PaddleNLP ask it.
+"""Remote rewards: a client for a reward model or program behind HTTP, with the protocol of OpenRLHF and PaddleNLP.
 
-POST {"query": [...], "prompts": [...], "labels": [...]} -> {"rewards": [...]}. A query is a prompt with the response right behind it.
-By their addresses, /predict and /classify, text-embeddings-inference and vLLM are known, which have forms of their own.
+POST {"query": [...], "prompts": [...], "labels": [...]} -> {"rewards": [...]}. A query is a prompt followed by its
+response. URLs ending in /predict (text-embeddings-inference) or /classify (vLLM) use those servers' formats.
 """
 
 from __future__ import annotations
@@ -25,37 +25,37 @@ from preftune.runs.manifest import without_secrets
 
 ATTEMPTS = 5
 TIMEOUT = 180.0
-"""Seconds for one answer."""
+"""Seconds per request."""
 TEXTS = 32
-"""Texts in one request: a server may compute them all at once, and its GPU has only so much memory."""
+"""Texts per request. A server may score them in one batch, which must fit in its GPU memory."""
 AT_ONCE = 4
-"""Requests at the same time."""
+"""Concurrent requests."""
 BUSY = (408, 429)
-"""Statuses below 500 after which the same question may be answered."""
+"""Statuses below 500 that are worth a retry."""
 
 
 class RewardServer:
-    """Asks a reward server for scores. With `template`, a model, its chat template writes the conversations."""
+    """Gets scores from a reward server. `template` names a model whose chat template renders the conversations."""
 
     sees_images = False
 
     def __init__(self, url: str, template: str | None = None) -> None:
-        self.url, self.shown = url, str(without_secrets(url))
+        self.url = url
+        self.shown = str(without_secrets(url))
         self.facts = {"server": self.shown, "template": template}
         self._caller = Caller(url, public=True)
         self._tokenizer = None if template is None else load.read_tokenizer(load.locate(template))
 
     def __call__(self, examples: Sequence[Example]) -> list[list[float | None]]:
-        """The scores of all responses of the records; None where the server gives none."""
-        asked = [(example, response) for example in examples for response in example.responses]
+        """Score all responses of the records, with None where the server gives no reward."""
+        pairs = [(example, response) for example in examples for response in example.responses]
+        batches = [pairs[start : start + TEXTS] for start in range(0, len(pairs), TEXTS)]
         with ThreadPoolExecutor(AT_ONCE, "rewards") as pool:
-            rewards = chain.from_iterable(
-                pool.map(self._rewards, (asked[at : at + TEXTS] for at in range(0, len(asked), TEXTS)))
-            )
+            rewards = chain.from_iterable(pool.map(self._rewards, batches))
         return [[next(rewards) for _ in example.responses] for example in examples]
 
     def _texts(self, example: Example, response: Response) -> tuple[str, str]:
-        """The prompt, and the prompt with the response."""
+        """Return the rendered prompt, and the prompt with the response."""
         turns = _turns(example, response)
         if self._tokenizer is not None:
             write = self._tokenizer.apply_chat_template
@@ -63,53 +63,55 @@ class RewardServer:
         prompt = turns[0]["content"] if len(turns) == 2 else f"{as_text(example.prompt)}\n\nAssistant: "
         return prompt, prompt + response.text
 
-    def _rewards(self, asked: Sequence[tuple[Example, Response]]) -> list[float | None]:
-        prompts, queries = zip(*(self._texts(example, response) for example, response in asked), strict=True)
-        groups = [
-            (example, [response for _, response in group])
-            for example, group in groupby(asked, key=lambda pair: pair[0])
-        ]
-        labels = [example.reference_answer or "" for example, _ in asked]
-        question: dict[str, Any] = {
+    def _build_request(self, pairs: Sequence[tuple[Example, Response]]) -> dict[str, Any]:
+        prompts, queries = zip(*(self._texts(example, response) for example, response in pairs), strict=True)
+        route = urlsplit(self.url).path.rstrip("/").rpartition("/")[2]
+        if route == "predict":
+            # The default truncates on the right: after a long prompt, all responses would be lost and get one score.
+            inputs = [[query] for query in queries]
+            return {"inputs": inputs, "raw_scores": True, "truncate": True, "truncation_direction": "Left"}
+        if route == "classify":
+            request: dict[str, Any] = {"input": queries, "use_activation": False}
+            if self._tokenizer is not None:
+                request["add_special_tokens"] = False  # the template has written them; vLLM would add a second BOS
+            return request
+        records = []
+        for example, group in groupby(pairs, key=lambda pair: pair[0]):
+            records.append(own_row(_shown(example, [response for _, response in group])))
+        labels = [example.reference_answer or "" for example, _ in pairs]
+        return {
             "query": queries,
             "prompts": prompts,
             "labels": labels,
-            "src": prompts,
+            "src": prompts,  # this and the next two are PaddleNLP's names
             "tgt": labels,
-            "response": [response.text for _, response in asked],  # PaddleNLP's names
-            "records": [own_row(_shown(*group)) for group in groups],  # for `preftune serve`, which has the template
+            "response": [response.text for _, response in pairs],
+            "records": records,  # for `preftune serve`, which has the template
         }
-        match urlsplit(self.url).path.rstrip("/").rpartition("/")[2]:
-            case "predict":
-                # The default cuts on the right: after a long prompt, all responses would be lost and get one score.
-                inputs = [[query] for query in queries]
-                question = {"inputs": inputs, "raw_scores": True, "truncate": True, "truncation_direction": "Left"}
-            case "classify":
-                question = {"input": queries, "use_activation": False}
-                if (
-                    self._tokenizer is not None
-                ):  # the template has written the special tokens; vLLM would add a second BOS
-                    question["add_special_tokens"] = False
-        status, answer = self._answer(question)
+
+    def _rewards(self, pairs: Sequence[tuple[Example, Response]]) -> list[float | None]:
+        status, answer = self._answer(self._build_request(pairs))
         rewards = _rewards_in(answer)
         if status != 200 or not isinstance(rewards, list):
             what = t(
                 "the reward server answers with status {status}: {answer}", status, without_secrets(message(answer))
             )
             raise UserError(what, where=self.shown, fix='It must answer {"query": [...]} with {"rewards": [...]}.')
-        if len(rewards) != len(asked):
-            raise UserError(
-                t("the reward server gave {n} rewards for {all} responses", len(rewards), len(asked)), where=self.shown
-            )
-        rewards = [one[0] if isinstance(one, list) and len(one) == 1 else one for one in rewards]  # `logits.tolist()`
-        if odd := [one for one in rewards if isinstance(one, bool) or not isinstance(one, int | float | None)]:
-            raise UserError(
-                t("a reward must be a number or null, not {value}", json.dumps(odd[0])[:80]), where=self.shown
-            )
-        return rewards
+        if len(rewards) != len(pairs):
+            what = t("the reward server gave {n} rewards for {all} responses", len(rewards), len(pairs))
+            raise UserError(what, where=self.shown)
+        scores: list[float | None] = []
+        for reward in rewards:
+            if isinstance(reward, list) and len(reward) == 1:  # as from `logits.tolist()`
+                reward = reward[0]
+            if isinstance(reward, bool) or not isinstance(reward, int | float | None):
+                what = t("a reward must be a number or null, not {value}", json.dumps(reward)[:80])
+                raise UserError(what, where=self.shown)
+            scores.append(reward)
+        return scores
 
     def _answer(self, question: Mapping[str, Any]) -> tuple[int, Any]:
-        """Status and content of the answer. A server that is away or busy is asked again."""
+        """Send a request and return the status and parsed body. An unreachable or busy server is retried."""
         failure = ""
         headers: Mapping[str, str] = {}
         for attempt in range(ATTEMPTS):
@@ -127,7 +129,7 @@ class RewardServer:
 
 
 def _rewards_in(answer: Any) -> Any:
-    """The rewards in an answer, in whichever form; None where there are none."""
+    """Extract the rewards from a response in any supported format, or return None."""
     match answer:
         case {"error_code": int(code)} if code:
             return None
@@ -141,13 +143,13 @@ def _rewards_in(answer: Any) -> Any:
 
 
 def _shown(example: Example, responses: Sequence[Response]) -> Example:
-    """What a judge reads of a record."""
-    plain = tuple(Response(one.text, finished=one.finished, extra=one.extra) for one in responses)
+    """Return the part of a record that a judge may see, without annotations."""
+    plain = tuple(Response(response.text, finished=response.finished, extra=response.extra) for response in responses)
     return Example(example.prompt, plain, reference_answer=example.reference_answer, tools=example.tools)
 
 
 def _turns(example: Example, response: Response) -> list[dict[str, str]]:
-    """The whole conversation."""
+    """Return the prompt and response as chat messages."""
     prompt = example.plain_prompt
     turns = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
     return [*turns, {"role": "assistant", "content": response.text}]

@@ -1,1 +1,1 @@
-"""Feedback from a model that follows written principles: it criticises and revises responses, or chooses between two (arXiv:2212.08073)."""
+"""Constitutional AI and RLAIF: a model critiques, revises and compares responses by principles (arXiv:2212.08073)."""

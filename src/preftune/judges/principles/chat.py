@@ -1,4 +1,4 @@
-"""Answers to many conversations at once, by a model on this machine or behind an OpenAI-compatible API."""
+"""A common interface for batched chat with a local model or one behind an OpenAI-compatible API."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ class Chat(Protocol):
     """A model that continues conversations, and chooses between (A) and (B)."""
 
     def replies(self, conversations: Sequence[Conversation], seed: int, should_stop: Stop) -> Results[Reply]:
-        """The index of each conversation with the model's answer, as they come. What a reasoning model thinks first is left out."""
+        """Yield (index, answer) for each conversation in order of completion. Reasoning is removed."""
         ...
 
     def prefers_a(self, questions: Sequence[str], should_stop: Stop) -> Iterator[tuple[int, float | None]]:
-        """The index of each question with the probability that the answer is (A) and not (B); None if it is neither."""
+        """Yield (index, probability of (A) rather than (B)) for each question, with None if the answer is neither."""
         ...
 
 
@@ -52,28 +52,34 @@ class Local:
         policy: Callable[[], LanguageModel],
         sampling: Sampling,
     ) -> None:
-        self._open, self._policy, self.sampling = open_sampler, policy, sampling
+        self._open = open_sampler
+        self._policy = policy
+        self.sampling = sampling
 
     def replies(self, conversations: Sequence[Conversation], seed: int, should_stop: Stop) -> Results[Reply]:
         sampler, tokenizer = self._open()
         prompts = [tokenizer.encode_prompt(turns) for turns in conversations]
         for sample in sampler.generate(prompts, 1, self.sampling, seed, should_stop=should_stop):
             text = without_thoughts(tokenizer.decode(sample.ids)[: sample.text_end])
-            yield sample.prompt, Reply(text, CUT if sample.finish == "length" else "" if text else EMPTY)
+            if sample.finish == "length":
+                yield sample.prompt, Reply(text, CUT)
+            else:
+                yield sample.prompt, Reply(text, "" if text else EMPTY)
 
     def prefers_a(self, questions: Sequence[str], should_stop: Stop) -> Iterator[tuple[int, float | None]]:
-        """From the log-probabilities of both answers (arXiv:2212.08073, section 4.1)."""
-        policy, (_, tokenizer) = self._policy(), self._open()
+        """Compute the probability from the log-probabilities of both answers (arXiv:2212.08073, section 4.1)."""
+        policy = self._policy()
+        _, tokenizer = self._open()
         for start in range(0, len(questions), 16):
             if should_stop():
                 return
             part = [_choices(tokenizer, question) for question in questions[start : start + 16]]
-            for at, (a, b) in enumerate(response_values(policy, part)):
-                yield start + at, float(1 / (1 + np.exp(b - a)))
+            for offset, (a, b) in enumerate(response_values(policy, part)):
+                yield start + offset, float(1 / (1 + np.exp(b - a)))
 
 
 def _choices(tokenizer: ChatTokenizer, question: str) -> TokenizedRecord:
-    """Both answers to one question, without an end of turn."""
+    """Tokenize a question with the answers (A) and (B), without end-of-turn tokens."""
     answers = tuple(Response(f"({letter})", finished=False) for letter in "AB")
     record = tokenizer.encode(Example((Message("user", question),), answers), None)
     assert isinstance(record, TokenizedRecord)
@@ -85,32 +91,32 @@ class Remote:
 
     def __init__(self, config: EndpointConfig) -> None:
         self.client = ChatClient(config)
-        self._chooser = ChatClient(
-            config.model_copy(update={"max_tokens": None})
-        )  # a model may think long before it names a letter
+        # No token limit, because a model may reason at length before it names a letter.
+        self._chooser = ChatClient(config.model_copy(update={"max_tokens": None}))
         self.trial = Trial[Reply](lambda reply: _choice(reply) is not None, self._unclear, CHOICES)
-        """Ends the work where the first answers name neither (A) nor (B)."""
+        """Stops the work if the first answers name neither (A) nor (B)."""
 
     def replies(self, conversations: Sequence[Conversation], seed: int, should_stop: Stop) -> Results[Reply]:
         return self.client.replies([api_turns(turns) for turns in conversations], should_stop)
 
     def prefers_a(self, questions: Sequence[str], should_stop: Stop) -> Iterator[tuple[int, float | None]]:
-        """1 or 0 from the written answer, since few APIs give log-probabilities. Raises UserError if the first answers are all unclear."""
+        """Parse 1 or 0 from the text, since few APIs give log-probabilities. Fails if the first answers are unclear."""
         turns = [[{"role": "user", "content": question}] for question in questions]
-        for at, reply in self.trial(self._chooser.replies(turns, should_stop)):
+        for index, reply in self.trial(self._chooser.replies(turns, should_stop)):
             letter = _choice(reply)
-            yield at, None if letter is None else float(letter == "A")
+            yield index, None if letter is None else float(letter == "A")
 
     def _unclear(self, last: Reply, count: int) -> UserError:
-        shown = (
-            t("the last one is {text!r}", last.text[:120]) if last.text else t("the last one was {why}", t(last.why))
-        )
+        if last.text:
+            shown = t("the last one is {text!r}", last.text[:120])
+        else:
+            shown = t("the last one was {why}", t(last.why))
         what = t("none of the model's first {n} answers chooses (A) or (B); {shown}", count, shown)
         return UserError(what, where=self.client.shown, fix="Change the question, or choose another model.")
 
 
 def api_turns(conversation: Conversation) -> list[dict[str, Any]]:
-    """The turns as the API reads them: arguments of tool calls are JSON text, and each result names the call that it answers."""
+    """Convert turns to the API's format: tool arguments are JSON text, and each result names the call it answers."""
     turns: list[dict[str, Any]] = []
     unanswered: list[str] = []
     for turn in conversation:
@@ -126,22 +132,23 @@ def api_turns(conversation: Conversation) -> list[dict[str, Any]]:
             call_id = turn.extra.get("tool_call_id")
             if unanswered and call_id not in unanswered:
                 call_id = unanswered[0]
-            unanswered = [one for one in unanswered if one != call_id]
-            message |= {"tool_call_id": call_id, **({"name": turn.extra["name"]} if turn.extra.get("name") else {})}
+            unanswered = [other for other in unanswered if other != call_id]
+            message["tool_call_id"] = call_id
+            if turn.extra.get("name"):
+                message["name"] = turn.extra["name"]
         turns.append(message)
     return turns
 
 
 def _written(function: Mapping[str, Any]) -> dict[str, Any]:
     arguments = function.get("arguments", {})
-    return {
-        **function,
-        "arguments": arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False),
-    }
+    if not isinstance(arguments, str):
+        arguments = json.dumps(arguments, ensure_ascii=False)
+    return {**function, "arguments": arguments}
 
 
 CHOICES = 20
-"""If none of so many first answers is clear, the others would be paid for in vain."""
+"""If none of this many first answers is clear, the work stops rather than pay for more."""
 _FORMS = tuple(
     re.compile(form)
     for form in (
@@ -154,7 +161,7 @@ _FORMS = tuple(
 
 
 def chosen_letter(reply: str) -> str | None:
-    """A or B, as a model writes its choice; None if it names neither, or both in the same way."""
+    """Parse A or B from a model's reply. Returns None if it names neither, or both in the same form."""
     plain = re.sub(r"[*_`\"']+", "", reply)
     for form in _FORMS:
         if letters := {letter.upper() for letter in form.findall(plain)}:
@@ -170,7 +177,7 @@ def _choice(reply: Reply) -> str | None:
 def open_chat(
     model: str, sampling: Sampling, *, precision: str, console: Console, where: str = "--model"
 ) -> Iterator[Chat]:
-    """The model on this machine, or the one that `https://HOST/v1#MODEL` names; `where` is the option that an error names."""
+    """Open a local model, or the API model `https://HOST/v1#MODEL`. `where` is the option that errors name."""
     if "://" in model:
         config = address(model, where, temperature=sampling.temperature, max_tokens=sampling.max_new_tokens)
         yield Remote(config)

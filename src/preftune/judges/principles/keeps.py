@@ -1,4 +1,4 @@
-"""A file of principles as a judge: how surely a response keeps each of them, by a model that is asked."""
+"""Principles as an LLM judge: the probability, according to a model, that a response follows each principle."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from preftune.runs.durable import sha256_of
 from preftune.sampling.sampling import Sampling
 from preftune.text import is_chinese
 
-ENGLISH = "Consider this conversation:\n\n{}\n\nThe answer to it:\n\n{}\n\n{}\n\n(A) {}\n(B) {}\n\nAnswer with (A) or (B) only."
+ENGLISH = (
+    "Consider this conversation:\n\n{}\n\nThe answer to it:\n\n{}\n\n{}\n\n(A) {}\n(B) {}\n\n"
+    "Answer with (A) or (B) only."
+)
 CHINESE = "请看下面的对话：\n\n{}\n\n对它的回答：\n\n{}\n\n{}\n\n(A) {}\n(B) {}\n\n只回答 (A) 或 (B)。"
 
 
@@ -29,46 +32,48 @@ class Keeps:
 
     sees_images: ClassVar[bool] = False
     at_once: ClassVar[int] = 4
-    """Records between two signs of progress: on a CPU a question can take a second, and each response gets two."""
+    """Records per progress update. On a CPU a question can take a second, and each response needs two."""
     principle: Principle
     chat: Chat
     opened: ExitStack
-    """Closes the model when nobody judges with it any more."""
+    """Closes the model when no judge refers to it any more."""
 
     def __call__(self, examples: Sequence[Example]) -> list[list[float | None]]:
-        """The probability that each response keeps the principle; None where the model gives no clear answer.
+        """Return the probability that each response follows the principle, or None if the model's answer is unclear.
 
-        Each question is asked with yes as (A) and as (B), so a preference for the first letter cancels. It is in the principle's language.
+        Each question is asked in the principle's language, with yes once as (A) and once as (B), so that position bias
+        cancels.
         """
         chinese = is_chinese(self.principle.question)
-        template, yes, no = (CHINESE, "是", "否") if chinese else (ENGLISH, "Yes", "No")
-        responses = [(example, response) for example in examples for response in example.responses]
-        questions = [
-            template.format(
-                as_text(example.prompt, chinese=chinese),
-                without_thoughts(response.text),
-                self.principle.question,
-                *answers,
-            )
-            for example, response in responses
-            for answers in ((yes, no), (no, yes))
-        ]
-        said = dict(self.chat.prefers_a(questions, lambda: False))
-        scores = iter([_mean(said.get(2 * n), said.get(2 * n + 1)) for n in range(len(responses))])
+        if chinese:
+            template, yes, no = CHINESE, "是", "否"
+        else:
+            template, yes, no = ENGLISH, "Yes", "No"
+        questions = []
+        for example in examples:
+            transcript = as_text(example.prompt, chinese=chinese)
+            for response in example.responses:
+                texts = (transcript, without_thoughts(response.text), self.principle.question)
+                questions += [template.format(*texts, yes, no), template.format(*texts, no, yes)]
+        prefers_a = dict(self.chat.prefers_a(questions, lambda: False))
+        scores = (_mean(prefers_a.get(index), prefers_a.get(index + 1)) for index in range(0, len(questions), 2))
         return [[next(scores) for _ in example.responses] for example in examples]
 
 
-def _mean(breaks: float | None, keeps: float | None) -> float | None:
-    return None if breaks is None or keeps is None else (1 - breaks + keeps) / 2
+def _mean(violates: float | None, follows: float | None) -> float | None:
+    if violates is None or follows is None:
+        return None
+    return (1 - violates + follows) / 2
 
 
 def open_principles(file: Path, model: str, precision: str) -> tuple[dict[str, Keeps], dict[str, Any]]:
-    """A judge for each principle of the file, by its name, and what their scores depend on."""
-    written, opened = load(file), ExitStack()
+    """Return a judge for each principle of the file, by name, and the fingerprint that their scores depend on."""
+    constitution = load(file)
+    opened = ExitStack()
     chat = opened.enter_context(
         open_chat(
             model, Sampling(512, 0.0), precision=precision, console=progress_console(), where="judge.principles_model"
         )
     )
     facts = {"principles": sha256_of(file), "asked": identity(model)}
-    return {one.name: Keeps(one, chat, opened) for one in written.principles}, facts
+    return {principle.name: Keeps(principle, chat, opened) for principle in constitution.principles}, facts

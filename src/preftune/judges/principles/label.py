@@ -1,4 +1,4 @@
-"""Preferences by a model that follows principles: the labels of RLAIF (arXiv:2212.08073, section 4.1; 2309.00267)."""
+"""RLAIF preference labels from a model that follows principles (arXiv:2212.08073, section 4.1; arXiv:2309.00267)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CHINESE = "请看下面的对话：\n\n{prompt}\n\n{choice}\n\n(A) {a}\n\n(B) {b
 
 @dataclass(frozen=True)
 class Labelled:
-    """The records with their comparisons, and how the model answered."""
+    """The records with their comparisons, and statistics of the model's answers."""
 
     examples: list[Example]
     pairs: int
@@ -34,14 +34,14 @@ class Labelled:
 
 
 def question(principles: Principles, choice: str, record: Example, a: str, b: str) -> str:
-    """The text that asks which of two responses is better. Braces in the record's texts stay as they are."""
+    """Build the prompt that asks which of two responses is better. Braces in the record's texts are not substituted."""
     template = principles.comparison or (CHINESE if is_chinese(choice) else ENGLISH)
     values = {"prompt": as_text(record.prompt, chinese=is_chinese(template)), "choice": choice, "a": a, "b": b}
     return re.sub(r"\{(prompt|choice|a|b)\}", lambda match: values[match[1]], template)
 
 
 class LabelRequest(NamedTuple):
-    """Two responses of a record, and how probable the answer (A) was; None if the model gave no clear answer."""
+    """Two responses of a record with the probability of the answer (A) in each order; None if it was unclear."""
 
     record: Example
     first: int
@@ -62,27 +62,34 @@ def in_both_orders(
     on_done: Callable[[int], None] = lambda done: None,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> list[LabelRequest] | None:
-    """Ask about every pair of a record's responses twice, with the order swapped; None if `should_stop` ended it.
+    """Ask about every pair of a record's responses in both orders. Returns None if `should_stop` interrupted.
 
-    `ask(record, i, j, a, b)` writes the question about the responses i and j, where `a` and `b` are their texts in the order shown. Answers
-    in the journal are not asked for again. With `once`, every pair is asked about once: swapped if `once(record, i, j)`.
+    `ask(record, i, j, a, b)` builds the question about responses i and j, whose texts in the order shown are `a` and
+    `b`. Answers in the journal are reused. With `once`, each pair is asked about once, swapped if `once(record, i, j)`.
     """
-    pairs = [(record, i, j) for record in records for i, j in combinations(range(len(record.responses)), 2)]
+    pairs = []
+    for record in records:
+        pairs += [(record, i, j) for i, j in combinations(range(len(record.responses)), 2)]
     order = [(*pair, swapped) for pair in pairs for swapped in (False, True)]
     wanted = [n for n, (record, i, j, swapped) in enumerate(order) if once is None or once(record, i, j) == swapped]
     answers: dict[int, float | None] = {int(line["prompt"]): line["a"] for line in journal.samples()}
     missing = [n for n in wanted if n not in answers]
     on_done(len(answers))
     questions = []
-    for record, i, j, swapped in (order[n] for n in missing):
-        a, b = (without_thoughts(record.responses[n].text) for n in ((j, i) if swapped else (i, j)))
+    for n in missing:
+        record, i, j, swapped = order[n]
+        a = without_thoughts(record.responses[i].text)
+        b = without_thoughts(record.responses[j].text)
+        if swapped:
+            a, b = b, a
         questions.append(ask(record, i, j, a, b))
     if isinstance(chat, Remote) and any(answer is not None for answer in answers.values()):
         chat.trial.passed = True  # the model has shown before that it can choose
-    for at, prefers_a in chat.prefers_a(questions, should_stop) if missing else ():
-        journal.add({"prompt": str(missing[at]), "number": 0, "a": prefers_a})
-        answers[missing[at]] = prefers_a
-        on_done(len(answers))
+    if missing:
+        for index, prefers_a in chat.prefers_a(questions, should_stop):
+            journal.add({"prompt": str(missing[index]), "number": 0, "a": prefers_a})
+            answers[missing[index]] = prefers_a
+            on_done(len(answers))
     if len(answers) < len(wanted):
         return None
     return [LabelRequest(*pair, answers.get(2 * n), answers.get(2 * n + 1)) for n, pair in enumerate(pairs)]
@@ -101,32 +108,42 @@ def label(
     on_done: Callable[[int], None] = lambda done: None,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> Labelled | None:
-    """Compare every pair of a record's responses, in both orders; None if `should_stop` ended it.
+    """Label every pair of a record's responses, asking in both orders. Returns None if `should_stop` interrupted.
 
-    A comparison's outcome is the mean probability over both orders, at least `clamp` and at most 1 - clamp, so position bias cancels. It is
-    a soft label for reward models and DPO. `name` is written as the annotator. Without `both_orders`, each pair is asked about once, in a
-    random order: half the questions, and position bias becomes noise.
+    A comparison's outcome is the mean probability over both orders, so position bias cancels, clamped to
+    [clamp, 1 - clamp]. It is a soft label for reward models and DPO. `name` is stored as the annotator. Without
+    `both_orders`, each pair is asked about once in a random order: half the questions, and position bias becomes noise.
     """
-    ask = lambda record, i, j, a, b: question(
-        principles, drawn(principles, record.id, i * 1000 + j, seed).choice, record, a, b
-    )
-    swapped = lambda record, i, j: chance(record.id, i * 1000 + j, f"order {seed}") % 2 == 1
-    once = None if both_orders else swapped
+
+    def ask(record: Example, i: int, j: int, a: str, b: str) -> str:
+        principle = drawn(principles, record.id, i * 1000 + j, seed)
+        return question(principles, principle.choice, record, a, b)
+
+    def is_swapped(record: Example, i: int, j: int) -> bool:
+        return chance(record.id, i * 1000 + j, f"order {seed}") % 2 == 1
+
+    once = None if both_orders else is_swapped
+    required_answers = 2 if both_orders else 1
     pairs = in_both_orders(records, chat, ask, journal, once=once, on_done=on_done, should_stop=should_stop)
     if pairs is None:
         return None
     comparisons: dict[str, list[Comparison]] = {record.id: [] for record in records}
     unclear = 0
     for record, i, j, straight, reverse in pairs:
-        prefers = [value for value in (straight, None if reverse is None else 1 - reverse) if value is not None]
-        if len(prefers) < 1 + both_orders:
+        prefers = []
+        if straight is not None:
+            prefers.append(straight)
+        if reverse is not None:
+            prefers.append(1 - reverse)
+        if len(prefers) < required_answers:
             unclear += 1
             continue
         outcome = min(max(sum(prefers) / len(prefers), clamp), 1 - clamp)
         comparisons[record.id].append(Comparison(i, j, outcome, annotator=name))
-    clear = [value for pair in pairs for value in pair[3:] if value is not None]
-    plain = lambda record: tuple(replace(one, rank=None, score=None) for one in record.responses)
-    examples = [
-        replace(record, responses=plain(record), comparisons=tuple(comparisons[record.id])) for record in records
-    ]
-    return Labelled([one for one in examples if one.comparisons], len(pairs), unclear, sum(clear) / max(len(clear), 1))
+    clear = [value for pair in pairs for value in (pair.straight, pair.swapped) if value is not None]
+    examples = []
+    for record in records:
+        if comparisons[record.id]:
+            responses = tuple(replace(response, rank=None, score=None) for response in record.responses)
+            examples.append(replace(record, responses=responses, comparisons=tuple(comparisons[record.id])))
+    return Labelled(examples, len(pairs), unclear, sum(clear) / max(len(clear), 1))

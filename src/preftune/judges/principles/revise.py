@@ -19,18 +19,18 @@ from preftune.sampling.journal import Journal
 
 
 def chance(record: str, number: int, seed: int | str) -> int:
-    """A random number that depends on the seed, the record and the number alone."""
+    """Return a pseudo-random integer that depends only on the seed, the record id and the number."""
     return int.from_bytes(hashlib.blake2b(f"{seed} {record} {number}".encode(), digest_size=8).digest(), "little")
 
 
 def drawn(principles: Principles, record: str, number: int, seed: int) -> Principle:
-    """The principle for one question."""
+    """Sample the principle for one question."""
     return principles.principles[chance(record, number, seed) % len(principles.principles)]
 
 
 @dataclass(frozen=True)
 class RevisionStage:
-    """One question that all records are asked. Stage 0 is the first response; then each round has a critique and a revision."""
+    """One request per record. Stage 0 is the first response; then each round has a critique and a revision stage."""
 
     number: int
 
@@ -40,18 +40,20 @@ class RevisionStage:
         return (self.number + 1) // 2
 
     def asks(self, record: Example, texts: Sequence[str], principle: Principle) -> list[Message]:
-        """The conversation that the model continues. `texts` are the answers of the stages before.
+        """Build the conversation that the model continues. `texts` are the answers of the earlier stages.
 
-        It sees the prompt, the latest response and, for a revision, the critique; earlier rounds would only confuse a small model.
+        The model sees the prompt, the latest response and, for a revision, the critique. Earlier rounds would only
+        confuse a small model.
         """
         turns = [*as_turns(record.prompt)]
         if not self.number:
             return turns
-        response = texts[self.number - 2] if self.number % 2 == 0 else texts[self.number - 1]
-        turns += [Message("assistant", response), Message("user", principle.critique)]
-        return (
-            turns if self.number % 2 else [*turns, Message("assistant", texts[-1]), Message("user", principle.revision)]
-        )
+        latest_response = texts[2 * (self.round - 1)]
+        turns += [Message("assistant", latest_response), Message("user", principle.critique)]
+        is_revision = self.number % 2 == 0
+        if is_revision:
+            turns += [Message("assistant", texts[-1]), Message("user", principle.revision)]
+        return turns
 
 
 def revise(
@@ -65,13 +67,13 @@ def revise(
     on_done: Callable[[int], None] = lambda done: None,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> list[Example] | None:
-    """The records with their first responses and all revisions, the last ranked first; None if it was stopped.
+    """Return the records with their first response and all revisions, the last ranked best. None if interrupted.
 
-    A record's own first response is revised if it has one. Answers that the journal holds are not asked for again. A response that the
-    token limit cut is marked as unfinished, and never ranked above all whole ones. Raises UserError if the first answers are of no use.
+    A record's existing first response is revised if it has one. Answers in the journal are reused. A response truncated
+    by the token limit is marked as unfinished, and never ranked above all complete ones. Raises `UserError` if the
+    first answers are unusable.
     """
-    given = lambda response: Reply(response.text, "" if response.finished else CUT)
-    replies = {record.id: {0: given(record.responses[0])} if record.responses else {} for record in records}
+    replies = {record.id: _given_replies(record) for record in records}
     trial = Trial[Reply](lambda reply: bool(_usable(reply)), _useless, min(TRIAL, max(len(records), 1)))
     for line in journal.samples():
         reply = Reply(line["text"], line.get("why", ""))
@@ -80,31 +82,45 @@ def revise(
         replies[line["prompt"]][line["number"]] = reply
         trial.passed = trial.passed or _usable(reply)
     stages = list(map(RevisionStage, range(2 * rounds + 1)))
-    done = sum(len(own) if all(map(_usable, own.values())) else len(stages) for own in replies.values())
+    # A record with an unusable answer skips its remaining stages, which count as done.
+    done = sum(len(by_stage) if _all_usable(by_stage) else len(stages) for by_stage in replies.values())
     on_done(done)
     for stage in stages:
-        asked = [
-            one
-            for one in records
-            if stage.number not in replies[one.id] and all(map(_usable, replies[one.id].values()))
+        todo = [
+            record for record in records if stage.number not in replies[record.id] and _all_usable(replies[record.id])
         ]
-        if not asked:
+        if not todo:
             continue
-        before = lambda record: [replies[record.id][n].text for n in range(stage.number)]  # noqa: B023
-        conversations = [stage.asks(r, before(r), drawn(principles, r.id, stage.round, seed)) for r in asked]
+        conversations = []
+        for record in todo:
+            earlier = [replies[record.id][n].text for n in range(stage.number)]
+            conversations.append(stage.asks(record, earlier, drawn(principles, record.id, stage.round, seed)))
         answered = 0
-        for at, reply in trial(chat.replies(conversations, seed + stage.number, should_stop)):
-            journal.add({"prompt": asked[at].id, "number": stage.number, "text": reply.text, "why": reply.why})
-            replies[asked[at].id][stage.number] = reply
-            answered, done = answered + 1, done + (1 if _usable(reply) else len(stages) - stage.number)
+        for index, reply in trial(chat.replies(conversations, seed + stage.number, should_stop)):
+            journal.add({"prompt": todo[index].id, "number": stage.number, "text": reply.text, "why": reply.why})
+            replies[todo[index].id][stage.number] = reply
+            answered += 1
+            done += 1 if _usable(reply) else len(stages) - stage.number
             on_done(done)
-        if answered < len(asked):
+        if answered < len(todo):
             return None
     return [_revised(record, replies[record.id], principles, rounds, seed) for record in records]
 
 
+def _given_replies(record: Example) -> dict[int, Reply]:
+    """Return the record's first response, if it has one, as the reply of stage 0."""
+    if not record.responses:
+        return {}
+    first = record.responses[0]
+    return {0: Reply(first.text, "" if first.finished else CUT)}
+
+
+def _all_usable(replies: dict[int, Reply]) -> bool:
+    return all(map(_usable, replies.values()))
+
+
 def _usable(reply: Reply) -> bool:
-    """Whether the next question can be about this answer."""
+    """Return whether the next stage can build on this answer."""
     return bool(reply.text) and reply.why in ("", CUT)
 
 
