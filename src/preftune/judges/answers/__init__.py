@@ -20,7 +20,14 @@ from typing import Literal
 
 from preftune.data.records import Example, Response
 from preftune.judges.answers.formulas import Formula, equal_formulas, find_formula, have_different_units, is_unevaluated
-from preftune.judges.answers.hedges import CONTEXT, ends_in_doubt, has_rival_number, is_bare_alternatives, is_doubted, is_negated
+from preftune.judges.answers.hedges import (
+    CONTEXT,
+    ends_in_doubt,
+    has_rival_number,
+    is_bare_alternatives,
+    is_doubted,
+    is_negated,
+)
 from preftune.judges.answers.latex import format_number, normalize_spelling
 from preftune.judges.answers.marks import Span, find_marked
 from preftune.judges.answers.quantities import Quantity, asked_units, quantities_in, uses_decimal_comma
@@ -28,16 +35,22 @@ from preftune.judges.answers.words import Statement, added, affirms, asks_whethe
 from preftune.judges.completion import without_thoughts
 
 _SEPARATOR = r"\s*(?:[,;&/+×x~–、或者和与到至-]|\b(?:or|and|to|by|times|oder|und|bis)\b)*\s*"
-_NOT_BEFORE = re.compile(rf"(?:\d{_SEPARATOR}|\b(?:not|never|than|nor|nicht)\s+|n't\s+|不是?|[大小多少]于|分之|\\[a-z]+\s*)\Z")
+_NOT_BEFORE = re.compile(
+    rf"(?:\d{_SEPARATOR}|\b(?:not|never|than|nor|nicht)\s+|n't\s+|不是?|[大小多少]于|分之|\\[a-z]+\s*)\Z"
+)
 _NOT_AFTER = re.compile(rf"{_SEPARATOR}[-(]?\.?\d|[a-z](?![a-z])|\s*[\\^{{]|\s*and a\b|\s*(?:多|分之)")
-_WESTERN = str.maketrans({"，": ", ", "。": ". ", "：": ": ", "；": "; ", "！": "! ", "？": "? ", "（": "(", "）": ")", "−": "-", "’": "'"})
+_WESTERN = str.maketrans(
+    {"，": ", ", "。": ". ", "：": ": ", "；": "; ", "！": "! ", "？": "? ", "（": "(", "）": ")", "−": "-", "’": "'"}
+)
 _CALCULATION = re.compile(r"\A(?:[a-z] ?=|[-+×x/().,\d ]+=| )+")
 
 # A choice: how a letter is stated, what may follow it, the lists that may not, and where it may stand in a response.
 _LETTER = re.compile(r"\W*(?:(?:the|option|choice|letter)\W+)*([a-h])(?=\W|\Z)")
 _REMARK = re.compile(r"[)\]\"'\s]*(?:\Z|[.:;!?,](?=\s|\Z)|[(–-])|\)\s")
 _LIST = re.compile(r"[\s).]*(?:,[\w\s]{1,20})*,?\s*\bor\b|[\s)]*,\s*\(?(?:[b-h]\b|a\s*(?:\W|\Z))")
-_OPENING = re.compile(r"^[^\w\n]*(?:(?:option|antwort)\s+([a-h])\b|\(?([a-h])[).:](?=\s|\Z)(?!\s*(?:/|or|and)\W*[a-h]\b))", re.MULTILINE)
+_OPENING = re.compile(
+    r"^[^\w\n]*(?:(?:option|antwort)\s+([a-h])\b|\(?([a-h])[).:](?=\s|\Z)(?!\s*(?:/|or|and)\W*[a-h]\b))", re.MULTILINE
+)
 _ENDING = re.compile(r"(?:\A|[选是]|\b(?:is|option|choice|choose|pick|select|letter|ist|wähle))\W*([a-h])\W*\Z")
 
 _YES, _NO = r"yes|true|of course|ja|oui|sí|是的?|对", r"no|false|nein|non|不是?|不对|否"
@@ -166,7 +179,11 @@ class Answer:
                 return False
             # Otherwise a policy is rewarded for repeating "17 * 23" instead of computing it.
             reference_is_number = reference.kind in ("quantity", "counted")
-            if reference_is_number and self.formula.is_symbolic and is_unevaluated(self.formula.latex, self.latex_question):
+            if (
+                reference_is_number
+                and self.formula.is_symbolic
+                and is_unevaluated(self.formula.latex, self.latex_question)
+            ):
                 return False
         return any(equal_formulas(answer, expected) for answer in self._readings for expected in reference._readings)
 
@@ -216,7 +233,11 @@ class Answer:
             return False
         if self.kind == "formula":
             return self.formula is not None and not self.formula.is_hedged and not is_bare_alternatives(self.stated)
-        return bool(self.quantity or self.letter) or self.truth is not None or (bool(self.words.words) and "or" not in self.words.words)
+        return (
+            bool(self.quantity or self.letter)
+            or self.truth is not None
+            or (bool(self.words.words) and "or" not in self.words.words)
+        )
 
     @property
     def marked(self) -> str | None:
@@ -323,7 +344,9 @@ def _plain(text: str) -> str:
     text = without_thoughts(text).translate(_WESTERN).replace("{,}", ",")
     text = re.sub(r"<<[^<>\n]*>>|[^\S\n]+", lambda match: "" if match[0].strip() else " ", text)
     text = re.sub(r"(?<=\d)(?:\\[,;: ])?(?=\\(?:text|mathrm)\{[a-zA-Z])", " ", text)
-    text = re.sub(r"\\(?:text(?:bf|rm|normal)?|mathrm|mathbf|mbox) ?\{([^{}]*)\}", lambda match: match[1].replace("~", " "), text)
+    text = re.sub(
+        r"\\(?:text(?:bf|rm|normal)?|mathrm|mathbf|mbox) ?\{([^{}]*)\}", lambda match: match[1].replace("~", " "), text
+    )
     text = re.sub(r"(?<=[^\W\d]) {2,}|(?<=\d) {2,}(?=[^\W\d])", " ", text)
     text = re.sub(r"\$(?! )([^$\n]*[^$\s])\$(?!\d)", r"\1", text)
     text = re.sub(r"\\(?:left|right|displaystyle)\b|\\(?=[$%])|\\! ?|\\[,;:()\[\] ]|(?<=\d)\.(?=/\d)", "", text)

@@ -34,7 +34,9 @@ _ALTERNATIVE = re.compile(
 )
 _DOUBT = re.compile(_MAYBE, re.IGNORECASE)
 _DOUBT_AFTER = re.compile(rf"\W*(?:{_OR})\W*(?:it )?(?:{_MAYBE})", re.IGNORECASE)
-_OR_FORMULA_AFTER = re.compile(rf"(?:{_FILLER})*?(?:{_OR}|{_MAYBE})(?:{_OR}|{_MAYBE}|{_FILLER})*?[$\\\d]", re.IGNORECASE)
+_OR_FORMULA_AFTER = re.compile(
+    rf"(?:{_FILLER})*?(?:{_OR}|{_MAYBE})(?:{_OR}|{_MAYBE}|{_FILLER})*?[$\\\d]", re.IGNORECASE
+)
 _DOUBT_AT_END = re.compile(rf"(?:{_OR})\W*(?:{_MAYBE})[^.!?\n]*\W*\Z", re.IGNORECASE)
 _DOUBT_BEFORE = re.compile(rf"(?:{_OR})\W*(?:it )?(?:{_MAYBE})(?:{_FILLER})*\Z", re.IGNORECASE)
 
@@ -56,7 +58,9 @@ def ends_in_doubt(text: str) -> bool:
 
 def has_rival_formula(before: str, after: str) -> bool:
     """Return whether a formula is offered as one of several alternatives."""
-    return bool(is_doubted(after) or _OR_FORMULA_AFTER.match(after[:CONTEXT]) or _DOUBT_BEFORE.search(before[-CONTEXT:]))
+    return bool(
+        is_doubted(after) or _OR_FORMULA_AFTER.match(after[:CONTEXT]) or _DOUBT_BEFORE.search(before[-CONTEXT:])
+    )
 
 
 def is_bare_alternatives(text: str) -> bool:

@@ -37,7 +37,9 @@ _REWRITES = (
 _SPACED_THOUSANDS = re.compile(r"(?<![\d^_])[1-9]\d{0,2}(?: \d{3})+(?!\d)")
 _TEXT_UNIT = rf"{TEXT_COMMAND}\{{(?:[^\W\d]|[ ./])+(?:\^\d)?\}}(?:\^\{{?-?\d\}}?)?"
 _TRAILING_TEXT = re.compile(rf"(?<![_^{{])(?:{_TEXT_UNIT}(?:\s|/|\\cdot)*)+\Z")
-_TRAILING_WORD = re.compile(r"(?: (?:square|cubic|sq\.?))? ([a-zA-Z]{2,})(?:\^\{?\d\}?)?\Z|(?<=[\d})]) ?([\u4e00-\u9fff]{1,4})\Z")
+_TRAILING_WORD = re.compile(
+    r"(?: (?:square|cubic|sq\.?))? ([a-zA-Z]{2,})(?:\^\{?\d\}?)?\Z|(?<=[\d})]) ?([\u4e00-\u9fff]{1,4})\Z"
+)
 _NOT_A_UNIT = re.compile(r"\b(?:or|not|is|maybe|wrong|hundred|thousand|[mb]illions?)\b|[百千万亿]\Z")
 
 

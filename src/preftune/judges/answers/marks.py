@@ -15,7 +15,9 @@ _MARKS = (
     r"|答案(?:是|为|\s*[:=])[\s:]*",
 )
 _MARK_PATTERNS = tuple(re.compile(mark, re.IGNORECASE) for mark in _MARKS)
-_BETWEEN_BOXES = re.compile(r"(?:[\s$,;和或、]|\\[()\[\]]|\\q?quad|\\text\{|\}|\b(?:and|or|maybe|und|oder)\b|[a-z](?:_\d)? ?=)*+")
+_BETWEEN_BOXES = re.compile(
+    r"(?:[\s$,;和或、]|\\[()\[\]]|\\q?quad|\\text\{|\}|\b(?:and|or|maybe|und|oder)\b|[a-z](?:_\d)? ?=)*+"
+)
 _MAX_BOXES = 20
 
 

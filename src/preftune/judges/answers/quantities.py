@@ -47,14 +47,26 @@ _ASKED = {
 }
 """What is measured where a question has these words."""
 _SCALES = {
-    "hundred|hundert|百": 1e2, "thousand|tausend|千|k": 1e3, "万|萬": 1e4, "millions?|millionen|millones": 1e6, "亿|億": 1e8,
+    "hundred|hundert|百": 1e2,
+    "thousand|tausend|千|k": 1e3,
+    "万|萬": 1e4,
+    "millions?|millionen|millones": 1e6,
+    "亿|億": 1e8,
     "billions?|milliarden?|milliards?": 1e9,
-}  # fmt: skip
+}
 _WORDS = {
     word: number
     for first, step, words in (
-        (2, 1, "two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen eighteen nineteen"),
-        (2, 1, "zwei drei vier fünf sechs sieben acht neun zehn elf zwölf dreizehn vierzehn fünfzehn sechzehn siebzehn achtzehn neunzehn"),
+        (
+            2,
+            1,
+            "two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen eighteen nineteen",
+        ),
+        (
+            2,
+            1,
+            "zwei drei vier fünf sechs sieben acht neun zehn elf zwölf dreizehn vierzehn fünfzehn sechzehn siebzehn achtzehn neunzehn",
+        ),
         (2, 1, "deux trois quatre cinq six sept huit neuf dix onze douze treize quatorze quinze"),
         (2, 1, "dos tres cuatro cinco seis siete ocho nueve diez"),
         (20, 10, "twenty thirty forty fifty sixty seventy eighty ninety"),
@@ -71,11 +83,19 @@ _ARTICLE = "an?|one|eine?[nrms]?|une?|una?"
 _MEASURES = "个|位|只|条|本|张|名|人|次|倍|岁|块|件|箱|杯"
 """Before these a Chinese numeral is a number; elsewhere it may be part of a word."""
 _MONTHS = (
-    "jan|january|januar|janvier|enero|gennaio", "feb|february|februar|février|febrero|febbraio", "mar|march|märz|mars|marzo",
-    "apr|april|avril|abril|aprile", "may|mai|mayo|maggio", "jun|june|juni|juin|junio|giugno", "jul|july|juli|juillet|julio|luglio",
-    "aug|august|août|agosto", "sept?|september|septembre|septiembre|settembre", "okt|oct|october|oktober|octobre|octubre|ottobre",
-    "nov|november|novembre|noviembre", "dec|dez|december|dezember|décembre|diciembre|dicembre",
-)  # fmt: skip
+    "jan|january|januar|janvier|enero|gennaio",
+    "feb|february|februar|février|febrero|febbraio",
+    "mar|march|märz|mars|marzo",
+    "apr|april|avril|abril|aprile",
+    "may|mai|mayo|maggio",
+    "jun|june|juni|juin|junio|giugno",
+    "jul|july|juli|juillet|julio|luglio",
+    "aug|august|août|agosto",
+    "sept?|september|septembre|septiembre|settembre",
+    "okt|oct|october|oktober|octobre|octubre|ottobre",
+    "nov|november|novembre|noviembre",
+    "dec|dez|december|dezember|décembre|diciembre|dicembre",
+)
 
 _DIGITS = (
     r"(?:\d{1,3}(?:,\d{3})+(?:\.\d+)?|\d{1,3}(?:\.\d{3})+,\d+|\d{1,3}(?:\.\d{3}){2,}"
@@ -172,16 +192,28 @@ def find_unit(word: str) -> tuple[str, float] | None:
 
 def asked_units(question: str) -> frozenset[str]:
     """What is measured where a question asks for a price or for a time; empty if it asks for something else."""
-    return frozenset(unit for words, units in _ASKED.items() if re.search(words, question, re.IGNORECASE) for unit in units)
+    return frozenset(
+        unit for words, units in _ASKED.items() if re.search(words, question, re.IGNORECASE) for unit in units
+    )
 
 
 def _read(found: re.Match[str], points: bool) -> Quantity | None:
     start = found.start() + len(found[0]) - len(found[0].lstrip())
     for n in range(1, 6):
         if month := found[f"m{n}"]:
-            number = int(month) if month.isdigit() else next(n for n, names in enumerate(_MONTHS, 1) if re.fullmatch(names, month))
+            number = (
+                int(month)
+                if month.isdigit()
+                else next(n for n, names in enumerate(_MONTHS, 1) if re.fullmatch(names, month))
+            )
             year, day = int(found[f"y{n}"] or 0), int(found[f"d{n}"] or 0) if n < 5 else 0
-            return Quantity(start, found.end(), Fraction(year), "date" if year else "day", Fraction(year * 10_000 + number * 100 + day))
+            return Quantity(
+                start,
+                found.end(),
+                Fraction(year),
+                "date" if year else "day",
+                Fraction(year * 10_000 + number * 100 + day),
+            )
     if found["hour"]:
         hour = _whole(found["hour"])
         minute = 30 if found["thirty"] else int(found["minute"] or found["minute2"] or found["minute3"] or 0)
@@ -238,6 +270,10 @@ def _whole(text: str) -> int:
         if character in _HAN:
             digit = _HAN[character]
         else:
-            total = (total + digit) * 10000 if character == "万" else total + (digit or 1) * 10 ** ("十百千".index(character) + 1)
+            total = (
+                (total + digit) * 10000
+                if character == "万"
+                else total + (digit or 1) * 10 ** ("十百千".index(character) + 1)
+            )
             digit = 0
     return total + digit

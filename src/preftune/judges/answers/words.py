@@ -13,7 +13,10 @@ _ARTICLES = frozenset(("a", "an", "the", "der", "die", "das", "den", "le", "la",
 _IS = frozenset(("is", "are", "was", "were", "ist", "sind", "war", "est", "es", "是"))
 _LINKS = {"und": "and", "et": "and", "y": "and", "和": "and", "oder": "or", "ou": "or", "或": "or"}
 _RELATIONS = frozenset(
-    re.findall(r"\w+", "under over above below before after behind near without unter über vor nach hinter neben ohne sous sur bajo sobre")
+    re.findall(
+        r"\w+",
+        "under over above below before after behind near without unter über vor nach hinter neben ohne sous sur bajo sobre",
+    )
 )
 """The words behind these are no answer without them."""
 _NOT = re.compile(
@@ -21,14 +24,18 @@ _NOT = re.compile(
 )
 _DENIES = re.compile(r"\b(?:no|not|never|without|nicht|kein\w*|ohne|pas|sans|sin)\W+\w+|[不没非]\w")
 """What a question denies itself: "Which coffee has no caffeine?"."""
-_BESIDES = re.compile(r"\A[^:]*:(?=\W*\w)|\b(?:than|als)\b.*|比.*|(?<=\w) \([^()]*\)|\b(?:is|are|was|were) \w+ by\b", re.DOTALL)
+_BESIDES = re.compile(
+    r"\A[^:]*:(?=\W*\w)|\b(?:than|als)\b.*|比.*|(?<=\w) \([^()]*\)|\b(?:is|are|was|were) \w+ by\b", re.DOTALL
+)
 """A title before an answer, what something is compared with, a remark in parentheses, and the verb of "it was written by Goethe"."""
 _SENTENCE = re.compile(r"(?<!\b[^\W\d])(?<!\b[dmsj][rst])[.!?]+(?=\s|\Z)|\n+")
 _PART = re.compile(r"[,;:()\[\]–—]|\bbut\b|\bsondern\b|而")
 _TOKEN = re.compile(r"\d[\d.]*[a-z]*|[\u3040-\u30ff\u3400-\u9fff]|[^\W\u3040-\u9fff]+")
 _CHOICE = re.compile(r"(\w+),? (?:or|oder|ou|o) (?:the |die |der |das )?(\w+)|(\w)还是(\w)")
 _WHO = re.compile(r"\b(?:who|wer|qui|quién)\b|谁|誰")
-_WHICH = re.compile(rf"{_WHO.pattern}|\b(?:what|which|was|welche[rsnm]?|quel(?:le)?s?|cuál|qué|quale?)\b|什么|哪|何|どこ")
+_WHICH = re.compile(
+    rf"{_WHO.pattern}|\b(?:what|which|was|welche[rsnm]?|quel(?:le)?s?|cuál|qué|quale?)\b|什么|哪|何|どこ"
+)
 _OPEN = re.compile(
     rf"{_WHICH.pattern}|\b(?:how|when|where|why|wie|wann|wo|woher|warum|comment|combien|quand|où|pourquoi|cómo|cuánto|cuándo|dónde)\b"
     r"|怎|为什么|多少|几|多[久长大高远重]"
@@ -59,9 +66,16 @@ def statement(text: str, question: str = "") -> Statement:
     topic = {*added(question)}
     shared = lambda sentence: len(topic & set(map(plain_word, _tokens(sentence))))
     whole = [sentence for sentence in sentences if topic and shared(sentence) == len(topic)]
-    for asked in (_asked(question), frozenset[str]()):  # an answer with nothing but words of the question chooses one of them
+    for asked in (
+        _asked(question),
+        frozenset[str](),
+    ):  # an answer with nothing but words of the question chooses one of them
         for chosen in (whole, [*sentences[:1], *sentences[-1:]]):
-            said = [(len(one.words), -shared(sentence), one) for sentence in chosen if (one := _said(sentence, asked, question)).words]
+            said = [
+                (len(one.words), -shared(sentence), one)
+                for sentence in chosen
+                if (one := _said(sentence, asked, question)).words
+            ]
             if said:
                 return min(said, key=lambda each: each[:2])[2]
     return Statement(())
@@ -99,16 +113,27 @@ def _said(sentence: str, asked: frozenset[str], question: str) -> Statement:
     for part in _PART.split(_BESIDES.sub(" ", sentence)):
         tokens = _tokens(part)
         if _NOT.search(part):
-            denied = denied or ["not", *(plain_word(word) for word in tokens if not (_is_known(word, asked) or _NOT.search(word)))]
+            denied = denied or [
+                "not",
+                *(plain_word(word) for word in tokens if not (_is_known(word, asked) or _NOT.search(word))),
+            ]
             continue
         if words and tokens and tokens[0] in _IS:
             words, starts = [], set()  # "The capital, a city of ten million, is Lima"
         elif (
-            words and tokens and tokens[0] != "or" and (tokens[0] in FUNCTION_WORDS or not FUNCTION_WORDS.isdisjoint({*tokens} - _ARTICLES))
+            words
+            and tokens
+            and tokens[0] != "or"
+            and (tokens[0] in FUNCTION_WORDS or not FUNCTION_WORDS.isdisjoint({*tokens} - _ARTICLES))
         ):
             break  # a remark; in "Lima, Ohio" and in a list all words count
         for n, (before, word) in enumerate(zip(["", *tokens], tokens, strict=False)):
-            if which and words and word in _IS and any(plain_word(later) in asked - FUNCTION_WORDS for later in tokens[n:]):
+            if (
+                which
+                and words
+                and word in _IS
+                and any(plain_word(later) in asked - FUNCTION_WORDS for later in tokens[n:])
+            ):
                 return Statement(tuple(words))  # "Lima is the capital and largest city"
             if not _is_known(word, asked):
                 begins = _is_known(before, asked) or (who and before not in ("and", "or"))
@@ -133,7 +158,11 @@ def _tokens(text: str) -> list[str]:
 
 def _is_known(word: str, asked: frozenset[str]) -> bool:
     plain = plain_word(word)
-    return word in FUNCTION_WORDS or plain in asked or (len(word) > 3 and any(_have_one_stem(plain, other) for other in asked))
+    return (
+        word in FUNCTION_WORDS
+        or plain in asked
+        or (len(word) > 3 and any(_have_one_stem(plain, other) for other in asked))
+    )
 
 
 def _have_one_stem(word: str, other: str) -> bool:
