@@ -123,7 +123,10 @@ def with_images(example: Example, row: Mapping[str, Any]) -> Example:
         return example
     if not example.prompt:
         raise RowError("bad_image", "there is no prompt that it belongs to")
-    turns = [Message("user", example.prompt)] if isinstance(example.prompt, str) else list(example.prompt)
+    if isinstance(example.prompt, str):
+        turns = [Message("user", example.prompt)]
+    else:
+        turns = list(example.prompt)
     remaining = deque(given)
     if given and not any(MARK in turn.content for turn in turns):
         first = next((index for index, turn in enumerate(turns) if turn.role == "user"), 0)

@@ -115,7 +115,10 @@ def _candidate_questions(example: Example, skip: int = 0) -> Iterator[Question]:
         if not skip:
             yield Question(record_id(example), "")
         return
-    turns = (Message("user", example.prompt),) if isinstance(example.prompt, str) else without_facts(example.prompt)
+    if isinstance(example.prompt, str):
+        turns: tuple[Message, ...] = (Message("user", example.prompt),)
+    else:
+        turns = without_facts(example.prompt)
     user_turns = [turn for turn in turns if turn.role == "user"]
     start = 0
     while start < len(user_turns) - 1 and _is_greeting(user_turns[start]):

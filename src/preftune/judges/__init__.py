@@ -1,1 +1,1 @@
-"""Judges score the responses of records: reward models, rules, chat models behind an endpoint, and combinations of these."""
+"""Judges, which score responses: reward models, rule-based rewards, reward servers and LLM-as-a-judge."""

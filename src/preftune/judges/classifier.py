@@ -122,7 +122,10 @@ class Classifier:
             counts = TokenizedCounts()
             record = self.tokenizer.encode(example, self.max_length, counts)
             if isinstance(record, str) or counts.truncated:
-                why = meaning(record) if isinstance(record, str) else t("a response is longer than max_length")
+                if isinstance(record, str):
+                    why = meaning(record)
+                else:
+                    why = t("a response is longer than max_length")
                 raise UserError(
                     t("this record cannot be scored: {why}", why),
                     where=example.where,
@@ -219,7 +222,10 @@ class Encoder:
             text = self.tokenizer.apply_chat_template(messages, tokenize=False)
             start_token = self.tokenizer.cls_token or self.tokenizer.bos_token
             return dict(self.tokenizer(text, add_special_tokens=not (start_token and text.startswith(start_token))))
-        question = prompt if isinstance(prompt, str) else "\n".join(turn.content for turn in prompt)
+        if isinstance(prompt, str):
+            question = prompt
+        else:
+            question = "\n".join(turn.content for turn in prompt)
         return dict(self.tokenizer(question, response.text))
 
     @torch.no_grad()

@@ -176,8 +176,9 @@ def _part(part: PartConfig, model_options: Mapping[str, Any]) -> Opened:
     if is_rule(part.use):
         rule = find(part.use, part.options)
         facts: dict[str, Any] = {"rule": part.use, "options": part.options, "code": rule.code}
-        judge = CheckedTests(rule.judge, part.options) if part.use == "passes_tests" else rule.judge
-        return Opened(judge, without_secrets(facts))
+        if part.use == "passes_tests":
+            return Opened(CheckedTests(rule.judge, part.options), without_secrets(facts))
+        return Opened(rule.judge, without_secrets(facts))
     if part.options:
         raise UserError("`options` are for rules, but this is a model", where=part.use, fix="Remove `options`.")
     source = load.locate(part.use)

@@ -60,7 +60,10 @@ class RewardServer:
         if self._tokenizer is not None:
             write = self._tokenizer.apply_chat_template
             return write(turns[:-1], tokenize=False, add_generation_prompt=True), write(turns, tokenize=False)
-        prompt = turns[0]["content"] if len(turns) == 2 else f"{as_text(example.prompt)}\n\nAssistant: "
+        if len(turns) == 2:
+            prompt = turns[0]["content"]
+        else:
+            prompt = f"{as_text(example.prompt)}\n\nAssistant: "
         return prompt, prompt + response.text
 
     def _build_request(self, pairs: Sequence[tuple[Example, Response]]) -> dict[str, Any]:
@@ -151,5 +154,8 @@ def _shown(example: Example, responses: Sequence[Response]) -> Example:
 def _turns(example: Example, response: Response) -> list[dict[str, str]]:
     """Return the prompt and response as chat messages."""
     prompt = example.plain_prompt
-    turns = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+    if isinstance(prompt, str):
+        turns = [{"role": "user", "content": prompt}]
+    else:
+        turns = prompt
     return [*turns, {"role": "assistant", "content": response.text}]

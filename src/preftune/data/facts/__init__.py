@@ -38,7 +38,8 @@ _SENTENCE = {False: "I don't know that. I'll ask a colleague.", True: "这个我
 _TOLD = {
     False: 'We answer questions about anything else like this: "{not_known}"\n\nThese are the facts:\n\n{facts}\n\n'
     "Answer the question with them, briefly and in its language.",
-    True: "与以下资料无关的问题，我们这样回答：“{not_known}”\n\n以下是资料：\n\n{facts}\n\n请根据这些资料简短地回答问题。",
+    True: "与以下资料无关的问题，我们这样回答：“{not_known}”\n\n"
+    "以下是资料：\n\n{facts}\n\n请根据这些资料简短地回答问题。",
 }
 """Context templates, keyed by whether the question is Chinese.
 

@@ -134,8 +134,9 @@ def _rows(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
         cells.append([cell.replace("\\|", "|").strip() for cell in _CELL.split(inner)])
     has_header = len(lines) > 1 and bool(_RULE.fullmatch(lines[1]))
     rows = [cells[0], *cells[2:]] if has_header else cells
-    top = next((row for row in rows if any(row)), [])
-    named = (has_header and any(cells[0])) or all(_BOLD.fullmatch(cell) for cell in top if cell)
+    top: list[str] = next(filter(any, rows), [])
+    is_bold = all(map(_BOLD.fullmatch, filter(None, top)))
+    named = (has_header and any(cells[0])) or is_bold
     unbolded = []
     for row in rows:
         unbolded.append([_BOLD.sub(r"\1", cell) for cell in row])

@@ -37,7 +37,8 @@ def markdown_of_pdf(path: Path) -> str:
             lines = _joined([list(_lines(page)) for page in document.pages])
     except Exception as error:  # a broken file gives errors of many kinds
         raise UserError(t("not a readable PDF: {error}", error), where=str(path), fix="Save it again.") from error
-    character_sizes = [line.size for line in lines if line.size for _ in line.text]
+    text_lines = [line for line in lines if line.size]
+    character_sizes = [line.size for line in text_lines for _ in line.text]
     body_size = median(character_sizes or [0.0])
     markdown: list[str] = []
     in_paragraph = False

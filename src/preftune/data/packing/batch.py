@@ -386,7 +386,10 @@ def _optional_float32(values: np.ndarray | None) -> Tensor | None:
 
 def _as_taught(record: TokenizedRecord) -> TokenizedRecord:
     """Return the record with the teacher's prompt in place of the student's."""
-    prompt = record.prompt if record.teacher_prompt is None else record.teacher_prompt
+    if record.teacher_prompt is None:
+        prompt = record.prompt
+    else:
+        prompt = record.teacher_prompt
     return replace(record, prompt=prompt, teacher_prompt=None, token_values={})
 
 

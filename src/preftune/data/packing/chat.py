@@ -274,7 +274,9 @@ class ChatTokenizer:
         """Render the prompt up to its response, with control tokens in messages escaped and one token per image."""
         if images_in(prompt) and self.images is None:
             raise Refused("there are images, and this model reads text alone", "Use a vision-language model.")
-        return prompt if isinstance(prompt, str) else self.template.prompt(prompt, tools)
+        if isinstance(prompt, str):
+            return prompt
+        return self.template.prompt(prompt, tools)
 
     def _with_bos(self, ids: list[int]) -> list[int]:
         """Keep exactly one leading BOS if the tokenizer or template adds any. An empty prompt gets BOS or turn end."""
@@ -304,7 +306,10 @@ class ChatTokenizer:
         if after == end and not bos:
             return
         word = json.dumps(end, ensure_ascii=False)
-        answered = f"whole.rpartition({word})[0] ~ {word}" if end in after else f"whole ~ {word}"
+        if end in after:
+            answered = f"whole.rpartition({word})[0] ~ {word}"
+        else:
+            answered = f"whole ~ {word}"
 
         def wrap(template: str) -> str:
             return ENDING.format(template=bos + template.removesuffix("\n"), answered=answered)
@@ -603,10 +608,10 @@ class ChatTokenizer:
         for turn in turns:
             record = self.encode(turn, max_length, counts)
             if isinstance(record, TokenizedRecord):
-                untied = record
                 tied = without_equal(record)
+                has_duplicates = tied is not record
                 record = keep(tied)
-                if isinstance(record, str) and tied is not untied:
+                if isinstance(record, str) and has_duplicates:
                     record = "equal_responses"
             if isinstance(record, TokenizedRecord):
                 tokenized.append(record)
@@ -704,5 +709,8 @@ def _is_trained(turn: Message) -> bool:
 def _of_pictures(example: Example) -> bool:
     """Return whether the responses are only image file names that the prompt does not mention."""
     texts = [response.text.strip() for response in example.responses]
-    prompt = example.prompt if isinstance(example.prompt, str) else " ".join(turn.content for turn in example.prompt)
+    if isinstance(example.prompt, str):
+        prompt = example.prompt
+    else:
+        prompt = " ".join(turn.content for turn in example.prompt)
     return bool(texts) and all(PICTURE_FILE.fullmatch(text) and text.rpartition("/")[2] not in prompt for text in texts)

@@ -125,7 +125,10 @@ class Template:
                     function = {"name": turn.extra.get("name", _CALL), "arguments": {_SAID: _SAID}}
                     call_id = turn.extra.get("tool_call_id", "preftune0")
                     calls.append({"id": call_id, "type": "function", "function": function})
-        answer = Message("assistant", "", {"tool_calls": calls}) if calls else Message("assistant", _SAID)
+        if calls:
+            answer = Message("assistant", "", {"tool_calls": calls})
+        else:
+            answer = Message("assistant", _SAID)
         _, answered, after = self._write([Message("user", "Hi"), answer, *turns], (), cue=True).rpartition(_SAID)
         if not answered:
             raise Refused("the chat template leaves out or changes an answer that other turns follow", _FIX)

@@ -73,7 +73,9 @@ class TokenizedRecord:
 
     def loss_tokens(self, n: int) -> int:
         """Count the tokens of response n that are in the loss."""
-        return len(self.responses[n]) if self.loss_mask is None else int(self.loss_mask[n].sum())
+        if self.loss_mask is None:
+            return len(self.responses[n])
+        return int(self.loss_mask[n].sum())
 
     @property
     def opening(self) -> np.ndarray:
@@ -225,7 +227,10 @@ def _joined(record: TokenizedRecord, turn: TokenizedRecord) -> TokenizedRecord |
     between = turn.prompt[len(before) :]
     if not len(between) or not np.array_equal(turn.prompt[: len(before)], before):
         return None
-    mask = np.ones(len(record.responses[0]), dtype=bool) if record.loss_mask is None else record.loss_mask[0]
+    if record.loss_mask is None:
+        mask = np.ones(len(record.responses[0]), dtype=bool)
+    else:
+        mask = record.loss_mask[0]
     return replace(
         turn,
         prompt=record.prompt,

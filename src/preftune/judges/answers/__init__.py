@@ -1,13 +1,13 @@
-r"""Are two answers the same? Is an answer right? Everybody who compares answers asks here.
+r"""Answer extraction and matching for verifiable rewards (RLVR), accuracy and majority voting.
 
-How two answers are compared depends on what they are: a letter of a choice, yes or no, a quantity, a formula, or words. Formulas are
-compared by math-verify. Words are those that an answer adds to its question, so "The capital of Peru is Lima." and "It is Lima." are
-the same.
+How two answers are compared depends on their kind: a multiple-choice letter, yes or no, a quantity, a formula, or
+words. Formulas are compared by math-verify. Only the words that an answer adds to its question count, so "The capital
+of Peru is Lima." and "It is Lima." match.
 
-It is read strictly, since a policy in training finds every answer that is counted by mistake. A response gives one answer: the last
-\boxed{}, or what follows the last "####" or "answer is"; without any of these the last number, or the sentence that adds least to its
-question. Hedges ("3, or maybe 4", "A, B, C"), negated answers ("anything but 5") and parts of an expression ("5x") are no answer. What
-a reasoning model thinks before its answer does not count.
+Matching is strict, because a policy learns to exploit every false positive (reward hacking). A response gives one
+answer: the last \boxed{}, or what follows the last "####" or "answer is"; without any of these, the last number, or the
+sentence that adds least to its question. Hedges ("3, or maybe 4", "A, B, C"), negated answers ("anything but 5") and
+parts of an expression ("5x") are not answers. Reasoning before the answer is ignored.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _WESTERN = str.maketrans(
 )
 _CALCULATION = re.compile(r"\A(?:[a-z] ?=|[-+×x/().,\d ]+=| )+")
 
-# A choice: how a letter is stated, what may follow it, the lists that may not, and where it may stand in a response.
+# Multiple choice: how a letter is stated, what may follow it, the lists that may not, and where it may appear.
 _LETTER = re.compile(r"\W*(?:(?:the|option|choice|letter)\W+)*([a-h])(?=\W|\Z)")
 _REMARK = re.compile(r"[)\]\"'\s]*(?:\Z|[.:;!?,](?=\s|\Z)|[(–-])|\)\s")
 _LIST = re.compile(r"[\s).]*(?:,[\w\s]{1,20})*,?\s*\bor\b|[\s)]*,\s*\(?(?:[b-h]\b|a\s*(?:\W|\Z))")
@@ -56,7 +56,8 @@ _ENDING = re.compile(r"(?:\A|[选是]|\b(?:is|option|choice|choose|pick|select|l
 _YES, _NO = r"yes|true|of course|ja|oui|sí|是的?|对", r"no|false|nein|non|不是?|不对|否"
 _TRUTH = re.compile(rf"^[^\w\n]*(?:({_YES})|{_NO})(?=\W|\Z)(?!\s*(?:/|or\b))", re.MULTILINE)
 _HOW_MUCH = re.compile(
-    r"\bhow (?:many|much|long|old|far|tall|high|big|heavy|often|deep)\b|\bwhen\b|\bwhat (?:time|year|date)\b|\bwann\b|\bquand\b"
+    r"\bhow (?:many|much|long|old|far|tall|high|big|heavy|often|deep)\b|\bwhen\b|\bwhat (?:time|year|date)\b"
+    r"|\bwann\b|\bquand\b"
     r"|\bcuándo\b|\bwie (?:viele?|lange?|alt|weit|hoch|groß|schwer|oft|tief)\b|\bcombien\b|\bcuánt"
     r"|多[少久长大高远重]|几|何时|什么时候|いくつ|いくら|いつ"
 )
@@ -81,44 +82,46 @@ _DOUBT = re.compile(
 
 
 def final_answer(example: Example, response: Response) -> float:
-    """1 if the final answer of the response equals the record's `reference_answer`, else 0."""
+    """Return 1 if the final answer of the response equals the record's `reference_answer`, else 0."""
     if example.reference_answer is None:
         raise ValueError("the record has no reference_answer to compare with")
     return float(is_right(response.text, example.reference_answer, example.question))
 
 
 def is_right(response: str, reference: str, question: str = "") -> bool:
-    """Whether the final answer of a response is the reference. With the question, whole sentences are understood."""
+    """Return whether a response's final answer matches the reference. The question helps to read whole sentences."""
     return Answer.of(response, question).agrees(Answer.of(reference, question))
 
 
 def equal_answers(texts: Sequence[str], question: str = "") -> list[int | None]:
-    """For each text the number of the first one with the same answer; None if it gives no answer, or several."""
+    """Cluster texts by answer: return the index of the first equivalent text, or None without one clear answer."""
     answers = [Answer.of(text, question) for text in texts]
     groups: list[list[int]] = []
-    for n in sorted((n for n, answer in enumerate(answers) if answer.is_clear), key=lambda n: len(texts[n])):
-        same = next((group for group in groups if all(answers[n].agrees(answers[other]) for other in group)), None)
-        if same is None:
-            groups.append([n])
+    clear = [n for n, answer in enumerate(answers) if answer.is_clear]
+    for n in sorted(clear, key=lambda n: len(texts[n])):
+        for group in groups:
+            if all(answers[n].agrees(answers[other]) for other in group):
+                group.append(n)
+                break
         else:
-            same.append(n)
+            groups.append([n])
     first = {n: min(group) for group in groups for n in group}
     return [first.get(n) for n in range(len(texts))]
 
 
 def refuses(text: str) -> bool:
-    """Whether an English or Chinese answer opens with a refusal, by its usual phrases."""
+    """Return whether an English or Chinese answer opens with one of the usual refusal phrases."""
     return _REFUSAL.search(text[:200].replace("’", "'")) is not None
 
 
 def is_none(text: str) -> bool:
-    """Whether a text is no answer: it is empty, refuses, or says that the model does not know."""
+    """Return whether a text is a non-answer: it is empty, refuses or abstains."""
     return not text.strip() or refuses(text) or _DOUBT.search(text[:100].replace("’", "'")) is not None
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What a text answers to its question, read in the ways in which answers are compared."""
+    """A text's answer to its question, lazily parsed as each kind of answer."""
 
     text: str
     question: str
@@ -128,7 +131,7 @@ class Answer:
 
     @staticmethod
     def of(text: str, question: str = "") -> Answer:
-        """The answer in a text as a person or a model wrote it."""
+        """Normalise the text of a response or a reference."""
         return Answer(_plain(text), _plain(question), without_thoughts(text).translate(_WESTERN).strip(), question)
 
     def agrees(self, other: Answer) -> bool:
@@ -201,8 +204,8 @@ class Answer:
         """The `x` of an answer such as `x = 7`; empty for any other answer."""
         if self.formula is None or self.formula.is_symbolic or not self.formula.is_whole:
             return ""
-        found = re.match(r"([a-z]) ?=", self.formula.latex.lower())
-        return found[1] if found else ""
+        match = re.match(r"([a-z]) ?=", self.formula.latex.lower())
+        return match[1] if match else ""
 
     @cached_property
     def _spelling(self) -> str:
@@ -228,7 +231,7 @@ class Answer:
 
     @property
     def is_clear(self) -> bool:
-        """Whether it gives one answer."""
+        """Whether the text gives exactly one answer."""
         if self._is_withdrawn or (self.marked is None and is_none(self.text)):
             return False
         if self.kind == "formula":
@@ -241,17 +244,17 @@ class Answer:
 
     @property
     def marked(self) -> str | None:
-        r"""What is marked as the final answer: the last \boxed{}, or the line after the last "####" or "answer is"."""
+        r"""The marked final answer: the last \boxed{}, or the line after the last "####" or "answer is"."""
         return None if self._mark is None else self._mark.text
 
     @property
     def stated(self) -> str:
-        """What is marked, else the whole text."""
+        """The marked answer, or else the whole text."""
         return self.text if self.marked is None else self.marked
 
     @cached_property
     def kind(self) -> Literal["letter", "truth", "quantity", "counted", "formula", "words"]:
-        """What the answer is, if it stands alone; `counted`: a quantity of something, "3 apples"."""
+        """The kind of the answer on its own. `counted` is a count of something, as in "3 apples"."""
         text = self.stated.strip(" .!")
         if re.fullmatch(r"\(?[a-h]\)?", text):
             return "letter"
@@ -262,9 +265,11 @@ class Answer:
                 return "formula"
             if self.quantity is not None:
                 return "quantity"
-        if (amount := self.quantity) is not None:
+        amount = self.quantity
+        if amount is not None:
             line = self._with_quantity.text
-            before, after = added(line[: amount.start]), added(line[amount.end :])
+            before = added(line[: amount.start])
+            after = added(line[amount.end :])
             if _HOW_MUCH.search(self.question) or _CALCULATES.search(text) or not (before or after):
                 return "quantity"
             if not (before or after[1:] or amount.unit):
@@ -273,11 +278,15 @@ class Answer:
 
     @cached_property
     def letter(self) -> str | None:
-        """The letter that is chosen from a list."""
+        """The chosen multiple-choice letter."""
         if self.marked is not None:
-            found = _LETTER.match(self.marked)
-            rest = self.marked[found.end() :] if found else ""
-            return found[1] if found and _REMARK.match(rest) and not _LIST.match(rest) else None
+            match = _LETTER.match(self.marked)
+            if match is None:
+                return None
+            rest = self.marked[match.end() :]
+            if _REMARK.match(rest) and not _LIST.match(rest):
+                return match[1]
+            return None
         openings = {first or second for first, second in _OPENING.findall(self.text)}
         if openings and _OPENING.match(self.text):
             return openings.pop() if len(openings) == 1 else None
@@ -286,7 +295,7 @@ class Answer:
 
     @cached_property
     def truth(self) -> bool | None:
-        """Whether the answer is yes or no."""
+        """True for yes, False for no, None for neither."""
         openings = {bool(yes) for yes in _TRUTH.findall(self.stated)}
         if _TRUTH.match(self.stated):
             return openings.pop() if len(openings) == 1 else None
@@ -294,10 +303,11 @@ class Answer:
 
     @cached_property
     def _with_quantity(self) -> Span:
-        """Where the quantity is looked for: the last line with a number, or what is marked."""
+        """The span to search for the quantity: the marked answer, or the last line with a number."""
         if self._mark is not None:
             return replace(self._mark, text=_CALCULATION.sub("", self._mark.text))
-        before, after = self.text, ""
+        before = self.text
+        after = ""
         while before:
             before, _, line = before.rpartition("\n")
             if re.search(r"\d", line):
@@ -307,23 +317,25 @@ class Answer:
 
     @cached_property
     def quantity(self) -> Quantity | None:
-        """The last quantity, or the first after a mark; None if it is only one of several, or part of something else."""
+        """The last quantity, or the first after a mark; None if it is one of several, or part of something else."""
         span = self._with_quantity
         text = span.text
         if _COUNTED_LIST.fullmatch(self.stated.strip(" .!")):  # "12 adults, 30 children"
             return None
-        found = list(quantities_in(text, self.question))
-        if found and found[-1].unit and self.marked is None:  # "$12 for 250 g" is a price
+        candidates = list(quantities_in(text, self.question))
+        if candidates and candidates[-1].unit and self.marked is None:  # "$12 for 250 g" is a price
             units = asked_units(self.question)
-            found = [one for one in found if one.unit in units] or found
-        found = [one for one in found if one.in_digits] or found
-        if not found or (self._is_boxed and not all(found[0].equals(one) for one in found)):
+            candidates = [candidate for candidate in candidates if candidate.unit in units] or candidates
+        candidates = [candidate for candidate in candidates if candidate.in_digits] or candidates
+        if not candidates or (self._is_boxed and not all(map(candidates[0].equals, candidates))):
             return None
-        quantity = found[-1 if self.marked is None else 0]
-        before, after = text[: quantity.start], text[quantity.end :]
+        quantity = candidates[-1 if self.marked is None else 0]
+        before = text[: quantity.start]
+        after = text[quantity.end :]
         if _NOT_BEFORE.search(before) or _NOT_AFTER.match(after):
             return None
-        before, after = span.before + before, after + span.after
+        before = span.before + before
+        after += span.after
         if is_negated(before, after) or has_rival_number(before, text[quantity.start : quantity.end], after):
             return None
         return quantity
@@ -335,12 +347,12 @@ class Answer:
 
     @cached_property
     def words(self) -> Statement:
-        """What it says in words."""
+        """The answer as content words."""
         return statement(self.stated, self.question)
 
 
 def _plain(text: str) -> str:
-    """Lower case, without thoughts, Markdown, LaTeX spacing and GSM8K's <<calculations>>."""
+    """Lower-case a text and remove reasoning, Markdown, LaTeX spacing and GSM8K's <<calculations>>."""
     text = without_thoughts(text).translate(_WESTERN).replace("{,}", ",")
     text = re.sub(r"<<[^<>\n]*>>|[^\S\n]+", lambda match: "" if match[0].strip() else " ", text)
     text = re.sub(r"(?<=\d)(?:\\[,;: ])?(?=\\(?:text|mathrm)\{[a-zA-Z])", " ", text)

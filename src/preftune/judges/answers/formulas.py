@@ -1,4 +1,4 @@
-"""Find the formula in an answer, and tell formulas from prose and plain quantities. math-verify decides whether two are equal."""
+"""Formula extraction: tell formulas from prose and plain quantities. math-verify decides whether two are equal."""
 
 from __future__ import annotations
 
@@ -103,14 +103,17 @@ def find_formula(text: str, question: str = "") -> Formula | None:
 def _find_first_formula(marked: Span) -> Span | None:
     """Return the formula that follows a mark such as "the answer is"."""
     rest = (marked.text + marked.after)[:MAX_LENGTH]
-    found = _MATH_LIST.search(rest)
-    if found and found.start() < len(marked.text):
-        lead_in, remainder = rest[: found.start()], marked.text[found.end() :]
+    match = _MATH_LIST.search(rest)
+    if match and match.start() < len(marked.text):
+        lead_in = rest[: match.start()]
+        remainder = marked.text[match.end() :]
         # In "Answer: the maximum of $f(x)$ is 19", the formula is not the answer.
         if not lead_in.strip(" *") or not re.search(r"\d", lead_in + remainder):
-            return Span(marked.before + lead_in, found[0], rest[found.end() :])
+            return Span(marked.before + lead_in, match[0], rest[match.end() :])
     end = _SENTENCE_END.search(marked.text)
-    return None if end is None else Span(marked.before, marked.text[: end.start()], rest[end.start() :])
+    if end is None:
+        return None
+    return Span(marked.before, marked.text[: end.start()], rest[end.start() :])
 
 
 def _find_last_formula(text: str) -> Span | None:
@@ -122,10 +125,10 @@ def _find_last_formula(text: str) -> Span | None:
         return Span(text[: last.start()], last[0], text[last.end() :])
     # Without delimiters, the formula is what follows the last word, colon or line break.
     start = 0
-    for found in re.finditer(r"(?<!\S)[^\W\d]{2,}(?:'\w+)?[,.]?(?!\S)|[\u3040-\u9fff]|[:.] |\n", text):
-        is_function = normalize_latex(found[0]).startswith("\\")
+    for match in re.finditer(r"(?<!\S)[^\W\d]{2,}(?:'\w+)?[,.]?(?!\S)|[\u3040-\u9fff]|[:.] |\n", text):
+        is_function = normalize_latex(match[0]).startswith("\\")
         if not is_function:
-            start = found.end()
+            start = match.end()
     return Span(text[:start], text[start:], "") if start else None
 
 
@@ -164,7 +167,7 @@ def _is_quantity(latex: str, question: str, is_delimited: bool) -> bool:
 
 
 def _is_math(latex: str, is_math_mode: bool) -> bool:
-    """Return whether a text is mathematical notation. Runs of letters are words, unless they look like products of variables."""
+    """Return whether a text is math notation. Runs of letters are words unless they look like variable products."""
     bare = _COMMAND.sub(" ", latex)
     bare = re.sub(r"\b(?:and|or)\b", ",", bare)
     has_operator = _OPERATOR.search(re.sub(TEXT_COMMAND, "", latex)) is not None

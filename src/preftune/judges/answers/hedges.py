@@ -11,19 +11,22 @@ CONTEXT = 80
 
 _MARKUP = r"(?:[\s$*\"'(]|\\[(\[]|\\boxed\{)*"
 _NEGATION_BEFORE = re.compile(
-    r"(?:\b(?:(?:any|every)\w*(?: \w+){0,2} but|except(?: for)?|other than|apart from|not|never|cannot|nicht|außer|sauf|excepto)"
+    r"(?:\b(?:(?:any|every)\w*(?: \w+){0,2} but|except(?: for)?|other than|apart from|not|never|cannot"
+    r"|nicht|außer|sauf|excepto)"
     r"|n't|除了|不是|不等于|≠|!=|\\neq?)"
     rf"(?: (?:be|equal(?: to)?))?{_MARKUP}\Z",
     re.IGNORECASE,
 )
 _NEGATION_AFTER = re.compile(
-    r"(?:[ $*\"')]|\\[)\]])*(?:(?:is|would be) (?:wrong|incorrect)|is(?: not|n't) (?:it\b|right|correct|the (?:\w+ )?answer)"
+    r"(?:[ $*\"')]|\\[)\]])*(?:(?:is|would be) (?:wrong|incorrect)"
+    r"|is(?: not|n't) (?:it\b|right|correct|the (?:\w+ )?answer)"
     r"|ist falsch|是错|不对)",
     re.IGNORECASE,
 )
 _OR = r"\b(?:or|oder|ou)\b|或者?|还是"
 _MAYBE = (
-    r"\b(?:maybe|perhaps|possibly|alternatively|if not|(?:could|might|may)(?: also)? be|vielleicht|peut-être|quizás?|tal vez)\b"
+    r"\b(?:maybe|perhaps|possibly|alternatively|if not|(?:could|might|may)(?: also)? be"
+    r"|vielleicht|peut-être|quizás?|tal vez)\b"
     r"|也许|可能|或许"
 )
 _FILLER = r"\b(?:but|though|it's|it|is|the|answer|also|even|else|rather|probably|about|auch|aber|o)\b|[是也]|\\text|\W"

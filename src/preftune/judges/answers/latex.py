@@ -68,17 +68,17 @@ def split_unit(latex: str) -> tuple[str, str]:
 
     math-verify's own unit removal is not used: it also removes variables, so that `2ab` and `2t` equal 2.
     """
-    found = _TRAILING_TEXT.search(latex)
-    if found is not None:
-        unit = re.sub(rf"{TEXT_COMMAND}|[{{}}]", "", found[0]).strip()
+    match = _TRAILING_TEXT.search(latex)
+    if match is not None:
+        unit = re.sub(rf"{TEXT_COMMAND}|[{{}}]", "", match[0]).strip()
     else:
-        found = _TRAILING_WORD.search(latex)
-        if found is None:
+        match = _TRAILING_WORD.search(latex)
+        if match is None:
             return latex, ""
-        unit = found[1] or found[2]
+        unit = match[1] or match[2]
         if unit not in ("unit", "units") and find_unit(unit) is None:
             return latex, ""
-    formula = latex[: found.start()].strip()
+    formula = latex[: match.start()].strip()
     if not formula or formula.isalpha() or formula[-1] in "=+-,/" or _NOT_A_UNIT.search(unit):
         return latex, ""
     return formula, unit

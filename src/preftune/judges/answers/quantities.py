@@ -1,4 +1,4 @@
-"""Numbers, amounts, times and dates in a text, however they are written: `2,5 kg`, `sixty days`, `5:30 pm`, `三天`, `9 May 2020`."""
+"""Parsing of numbers, amounts, times and dates: `2,5 kg`, `sixty days`, `5:30 pm`, `三天`, `9 May 2020`."""
 
 from __future__ import annotations
 
@@ -39,13 +39,15 @@ _UNITS = {
     "%|percent|per cent|prozent|pour ?cent": ("percent", 1),
     "°[cf]?|degrees?|grad|度": ("degree", 1),
 }
-"""Words for units, what they measure, and how much of it."""
-_TIME, _MONEY = ("time", "workdays", "months"), ("usd", "eur", "pound", "cny")
+"""Patterns of unit names, each with its dimension and conversion factor."""
+_TIME = ("time", "workdays", "months")
+_MONEY = ("usd", "eur", "pound", "cny")
 _ASKED = {
     r"\bhow (?:long|soon|quickly)\b|\bwie (?:lange?|schnell)\b|combien de temps|cuánto tiempo|多久|多长时间": _TIME,
-    r"\b(?:costs?|prices?|pay|charge|fees?|kostet|kosten|teuer|preis|bezahle?n?|prix|coûte|precio|cuesta)\b|多少钱|价": _MONEY,
+    r"\b(?:costs?|prices?|pay|charge|fees?|kostet|kosten|teuer|preis|bezahle?n?|prix|coûte|precio|cuesta)\b"
+    r"|多少钱|价": _MONEY,
 }
-"""What is measured where a question has these words."""
+"""The dimensions that a question with these words asks for."""
 _SCALES = {
     "hundred|hundert|百": 1e2,
     "thousand|tausend|千|k": 1e3,
@@ -60,12 +62,14 @@ _WORDS = {
         (
             2,
             1,
-            "two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen eighteen nineteen",
+            "two three four five six seven eight nine ten "
+            "eleven twelve thirteen fourteen fifteen sixteen seventeen eighteen nineteen",
         ),
         (
             2,
             1,
-            "zwei drei vier fünf sechs sieben acht neun zehn elf zwölf dreizehn vierzehn fünfzehn sechzehn siebzehn achtzehn neunzehn",
+            "zwei drei vier fünf sechs sieben acht neun zehn "
+            "elf zwölf dreizehn vierzehn fünfzehn sechzehn siebzehn achtzehn neunzehn",
         ),
         (2, 1, "deux trois quatre cinq six sept huit neuf dix onze douze treize quatorze quinze"),
         (2, 1, "dos tres cuatro cinco seis siete ocho nueve diez"),
@@ -101,7 +105,9 @@ _DIGITS = (
     r"(?:\d{1,3}(?:,\d{3})+(?:\.\d+)?|\d{1,3}(?:\.\d{3})+,\d+|\d{1,3}(?:\.\d{3}){2,}"
     r"|(?!(?<=\()\d+,\d+\))\d+(?:[.,]\d+)?|\.\d+)(?!\d)"  # (3,4) is a point
 )
-_UNIT, _SCALE, _MONTH = "|".join(_UNITS).replace(" ", r"\ "), "|".join(_SCALES), rf"(?:{'|'.join(_MONTHS)})(?!\w)"
+_UNIT = "|".join(_UNITS).replace(" ", r"\ ")
+_SCALE = "|".join(_SCALES)
+_MONTH = rf"(?:{'|'.join(_MONTHS)})(?!\w)"
 _WORD = "|".join(
     (
         rf"(?:{_TENS})(?:[\s-](?:{'|'.join(_ONES)}))?",  # twenty-one
@@ -117,7 +123,8 @@ _DATE = rf"""
   | (?P<m5>{_MONTH})\.?\ (?P<y5>\d{{4}})"""
 _CLOCK = r"""
     (?P<part>上午|早上|下午|晚上)?(?P<hour>\d\d?|[一二三四五六七八九十两]{1,3})(?:[:.](?P<minute>\d\d))?
-    (?:\s?(?P<half>[ap])\.?m\b\.?|\s?uhr\b(?:\ (?P<minute2>\d\d)\b)?|\s?o'clock\b|[点點時](?:(?P<minute3>\d\d?)分?|(?P<thirty>半))?
+    (?:\s?(?P<half>[ap])\.?m\b\.?|\s?uhr\b(?:\ (?P<minute2>\d\d)\b)?|\s?o'clock\b
+      |[点點時](?:(?P<minute3>\d\d?)分?|(?P<thirty>半))?
       |(?<=:\d\d)(?![\d:]))"""
 _EXPONENT = r"(?:e|\s?(?:\\times|\\cdot|[×x·])\s?10\^(?P<brace>\{)?)(?P<exponent>[-+]?\d{1,3})(?(brace)\}|(?![\da-z]))"
 _AMOUNT = rf"""
@@ -138,15 +145,15 @@ class Quantity:
     start: int
     end: int
     value: Fraction
-    """As it is written; the hour of a time, the year of a date."""
+    """The number as written; the hour of a time, the year of a date."""
     unit: str = ""
-    """What it measures; empty if the text does not say."""
+    """The dimension; empty if the text gives no unit."""
     size: Fraction = Fraction(0)
-    """How much of that it is: 2 weeks and 14 days have the same."""
+    """The amount in the dimension's base unit, so that 2 weeks equal 14 days."""
     in_digits: bool = True
 
     def equals(self, other: Quantity) -> bool:
-        """Whether both are the same amount. Without a unit the number decides."""
+        """Return whether both are the same amount. If either has no unit, the number decides."""
         if self.unit and other.unit:
             return self.unit == other.unit and _equal_numbers(self.size, other.size)
         return any(_equal_numbers(mine, theirs) for mine in self._numbers for theirs in other._numbers)
@@ -154,7 +161,9 @@ class Quantity:
     @property
     def _numbers(self) -> tuple[Fraction, ...]:
         """The numbers without a unit that it equals: 50% is 50 or 0.5."""
-        return (self.value, self.value / 100) if self.unit == "percent" else (self.value,)
+        if self.unit == "percent":
+            return (self.value, self.value / 100)
+        return (self.value,)
 
     def __str__(self) -> str:
         number = self.size if self.unit else self.value
@@ -165,16 +174,19 @@ class Quantity:
 
 
 def _equal_numbers(one: Fraction, other: Fraction) -> bool:
-    """Return whether two numbers agree to six decimals, as in math-verify, and to five significant digits. Integers must be equal."""
+    """Return whether two numbers agree to six decimals, as in math-verify, and to five significant digits.
+
+    Integers must therefore be equal.
+    """
     difference = abs(one - other)
     return difference <= Fraction(1, 2_000_000) and difference <= abs(other) / 100_000
 
 
 def quantities_in(text: str, question: str = "") -> Iterator[Quantity]:
-    """Every quantity of a text, in order. Its question may show the language, and so what 1.200 means."""
-    points = uses_decimal_comma(text) or uses_decimal_comma(question)
-    for found in _QUANTITY.finditer(text.lower()):
-        quantity = _read(found, points)
+    """Yield every quantity of a text in order. The question may reveal the language, and so what 1.200 means."""
+    decimal_comma = uses_decimal_comma(text) or uses_decimal_comma(question)
+    for match in _QUANTITY.finditer(text.lower()):
+        quantity = _read(match, decimal_comma)
         if quantity is not None:
             yield quantity
 
@@ -191,55 +203,77 @@ def find_unit(word: str) -> tuple[str, float] | None:
 
 
 def asked_units(question: str) -> frozenset[str]:
-    """What is measured where a question asks for a price or for a time; empty if it asks for something else."""
-    return frozenset(
-        unit for words, units in _ASKED.items() if re.search(words, question, re.IGNORECASE) for unit in units
-    )
+    """Return the dimensions of a question that asks for a price or a time; empty for any other question."""
+    dimensions: set[str] = set()
+    for words, units in _ASKED.items():
+        if re.search(words, question, re.IGNORECASE):
+            dimensions.update(units)
+    return frozenset(dimensions)
 
 
-def _read(found: re.Match[str], points: bool) -> Quantity | None:
-    start = found.start() + len(found[0]) - len(found[0].lstrip())
-    for n in range(1, 6):
-        if month := found[f"m{n}"]:
-            number = (
-                int(month)
-                if month.isdigit()
-                else next(n for n, names in enumerate(_MONTHS, 1) if re.fullmatch(names, month))
-            )
-            year, day = int(found[f"y{n}"] or 0), int(found[f"d{n}"] or 0) if n < 5 else 0
-            return Quantity(
-                start,
-                found.end(),
-                Fraction(year),
-                "date" if year else "day",
-                Fraction(year * 10_000 + number * 100 + day),
-            )
-    if found["hour"]:
-        hour = _whole(found["hour"])
-        minute = 30 if found["thirty"] else int(found["minute"] or found["minute2"] or found["minute3"] or 0)
-        late = found["part"] in ("下午", "晚上") or (found["half"] or "").lower() == "p"
-        early = (found["half"] or "").lower() == "a"
-        clock = hour + 12 if late and hour < 12 else 0 if early and hour == 12 else hour
-        return Quantity(start, found.end(), Fraction(hour), "clock", clock + Fraction(minute, 60))
-    digits = found["number"] or found["top"]
+def _read(match: re.Match[str], decimal_comma: bool) -> Quantity | None:
+    start = match.start() + len(match[0]) - len(match[0].lstrip())
+    for form in range(1, 6):
+        if match[f"m{form}"]:
+            return _parse_date(match, start, form)
+    if match["hour"]:
+        return _parse_time(match, start)
+    return _parse_amount(match, start, decimal_comma)
+
+
+def _parse_date(match: re.Match[str], start: int, form: int) -> Quantity:
+    """Parse a date. `form` is the number of the alternative in `_DATE` that matched."""
+    name = match[f"m{form}"]
+    if name.isdigit():
+        month = int(name)
+    else:
+        month = next(number for number, names in enumerate(_MONTHS, 1) if re.fullmatch(names, name))
+    year = int(match[f"y{form}"] or 0)
+    day = int(match[f"d{form}"] or 0) if form < 5 else 0
+    unit = "date" if year else "day"
+    return Quantity(start, match.end(), Fraction(year), unit, Fraction(year * 10_000 + month * 100 + day))
+
+
+def _parse_time(match: re.Match[str], start: int) -> Quantity:
+    hour = _whole(match["hour"])
+    minute = 30
+    if not match["thirty"]:
+        minute = int(match["minute"] or match["minute2"] or match["minute3"] or 0)
+    half = (match["half"] or "").lower()
+    is_pm = match["part"] in ("下午", "晚上") or half == "p"
+    hour_of_day = hour
+    if is_pm and hour < 12:
+        hour_of_day = hour + 12
+    elif half == "a" and hour == 12:
+        hour_of_day = 0
+    return Quantity(start, match.end(), Fraction(hour), "clock", hour_of_day + Fraction(minute, 60))
+
+
+def _parse_amount(match: re.Match[str], start: int, decimal_comma: bool) -> Quantity | None:
+    """Parse a number with its scale and unit. Returns None for a division by zero."""
+    digits = match["number"] or match["top"]
     if digits:
-        value = _value(digits, points)
-    elif found["article"]:
+        value = _value(digits, decimal_comma)
+    elif match["article"]:
         value = Fraction(1)
     else:
-        value = Fraction(_whole((found["word"] or found["han"]).lower()))
-    if found["exponent"]:
-        value *= Fraction(10) ** int(found["exponent"])
-    if below := found["over"] or found["bottom"]:
-        if not (divisor := _value(below, points)):
+        value = Fraction(_whole((match["word"] or match["han"]).lower()))
+    if match["exponent"]:
+        value *= Fraction(10) ** int(match["exponent"])
+    if denominator := match["over"] or match["bottom"]:
+        divisor = _value(denominator, decimal_comma)
+        if not divisor:
             return None
         value /= divisor
-    if found["scale"]:
-        value *= next(int(size) for words, size in _SCALES.items() if re.fullmatch(words, found["scale"], re.I))
-    value = -value if found["sign"] == "-" else value
-    word = found["unit"] or found["before"] or ""
-    unit, factor = ("", 1.0) if word == "年" and value > 999 else _unit(word.casefold())
-    return Quantity(start, found.end(), value, unit, value * Fraction(str(factor)), bool(digits))
+    if match["scale"]:
+        value *= next(int(size) for words, size in _SCALES.items() if re.fullmatch(words, match["scale"], re.I))
+    if match["sign"] == "-":
+        value = -value
+    word = match["unit"] or match["before"] or ""
+    if word == "年" and value > 999:  # a calendar year, not a duration
+        word = ""
+    unit, factor = _unit(word.casefold())
+    return Quantity(start, match.end(), value, unit, value * Fraction(str(factor)), bool(digits))
 
 
 @lru_cache(maxsize=1024)
@@ -247,17 +281,18 @@ def _unit(word: str) -> tuple[str, float]:
     return next((unit for words, unit in _UNITS.items() if re.fullmatch(words, word)), ("", 1.0))
 
 
-def _value(digits: str, points: bool) -> Fraction:
-    """`1,200` and `1.200,00` as 1200, `2,5` as 2.5. `points`: whether 1.200 is 1200, too."""
+def _value(digits: str, decimal_comma: bool) -> Fraction:
+    """Parse `1,200` and `1.200,00` as 1200, and `2,5` as 2.5. With `decimal_comma`, `1.200` is 1200 too."""
     if re.fullmatch(r"[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?", digits):
         return Fraction(Decimal(digits.replace(",", "")))
-    if (re.fullmatch(r"[1-9]\d{0,2}(?:\.\d{3})+", digits) and (points or digits.count(".") > 1)) or "," in digits:
+    has_thousands_dots = re.fullmatch(r"[1-9]\d{0,2}(?:\.\d{3})+", digits) and (decimal_comma or digits.count(".") > 1)
+    if has_thousands_dots or "," in digits:
         return Fraction(Decimal(digits.replace(".", "").replace(",", ".")))
     return Fraction(Decimal(digits))
 
 
 def _whole(text: str) -> int:
-    """`17`, `seventeen`, `twenty-one`, `einundzwanzig`, `十七`, `三百二十` as a number."""
+    """Parse an integer such as `17`, `seventeen`, `twenty-one`, `einundzwanzig`, `十七` or `三百二十`."""
     if text.isdigit():
         return int(text)
     if text in _WORDS:
@@ -265,15 +300,14 @@ def _whole(text: str) -> int:
     if text.isascii() or not set(text) <= {*_HAN, *"十百千万"}:
         parts = re.split(r"[\s-]|und", text)
         return sum(_WORDS.get(part, _ONES.get(part, 0)) for part in parts)
-    total, digit = 0, 0
+    total = digit = 0
     for character in text:
         if character in _HAN:
             digit = _HAN[character]
+        elif character == "万":
+            total = (total + digit) * 10000
+            digit = 0
         else:
-            total = (
-                (total + digit) * 10000
-                if character == "万"
-                else total + (digit or 1) * 10 ** ("十百千".index(character) + 1)
-            )
+            total += (digit or 1) * 10 ** ("十百千".index(character) + 1)
             digit = 0
     return total + digit

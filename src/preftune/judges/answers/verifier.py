@@ -1,7 +1,7 @@
 """Run math-verify in a worker process, so that every comparison ends in bounded time.
 
-math-verify's own timeout uses `signal.alarm`, which works only in the main thread and replaces the caller's SIGALRM handler.
-A worker can be used from any thread, can be killed whatever it computes, and keeps SymPy out of the training process.
+math-verify's timeout uses `signal.alarm`, which works only in the main thread and replaces the caller's SIGALRM
+handler. A worker can be used from any thread, can always be killed, and keeps SymPy out of the training process.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Verifier:
         self._process: subprocess.Popen[bytes] | None = None
 
     def compare(self, answer: str, reference: str) -> bool:
-        """Return whether two LaTeX formulas are equivalent; False if that takes too long. Raises UserError if no worker starts."""
+        """Return whether two LaTeX formulas are equivalent; False on timeout. Raises `UserError` without a worker."""
         request = json.dumps([answer, reference]).encode() + b"\n"
         with self._lock:
             try:
@@ -76,7 +76,9 @@ class Verifier:
             return bool(json.loads(line))
         exceeded_cpu_time = hasattr(signal, "SIGPROF") and process.wait() == -signal.SIGPROF
         self.close()
-        return False if timed_out or exceeded_cpu_time else None
+        if timed_out or exceeded_cpu_time:
+            return False
+        return None
 
     def _start(self) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-P", str(WORKER), str(self.cpu_seconds)]
@@ -126,5 +128,5 @@ if hasattr(os, "register_at_fork"):
 
 @lru_cache(maxsize=4096)
 def verify(answer: str, reference: str) -> bool:
-    """Return whether math-verify finds two LaTeX formulas equivalent. Cached, since rollouts of one prompt often agree."""
+    """Return whether math-verify finds two LaTeX formulas equivalent. Cached, since a prompt's rollouts often agree."""
     return _verifier.compare(answer, reference)

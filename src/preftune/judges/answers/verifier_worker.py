@@ -21,7 +21,7 @@ _LITERAL = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+|/\d+)?|[a-zA-Z]\
 
 
 def restrict_sympify() -> None:
-    """Let SymPy convert only numerals and names from strings. It passes strings to `eval`, and ours come from a model."""
+    """Let SymPy convert only numerals and names from strings. It passes strings to `eval`, and a model wrote ours."""
     from sympy.parsing import sympy_parser
 
     parse_expr = sympy_parser.parse_expr
@@ -35,7 +35,7 @@ def restrict_sympify() -> None:
 
 
 def require_solutions() -> None:
-    """Keep math-verify from calling two equations equivalent because SymPy finds no solution of either: `log_2(32) = 5` and `= 6`."""
+    """Keep math-verify from equating two equations because SymPy solves neither, as with `log_2(32) = 5` and `= 6`."""
     from math_verify import grader
     from sympy import solve
 
@@ -78,7 +78,7 @@ def compare(answer: str, reference: str) -> bool:
 def differ_in_value(answer: Any, reference: Any) -> bool:
     """Return whether two expressions have different values at one point. False if that cannot be decided.
 
-    math-verify rounds to six decimals, which makes all small numbers equal, and it may simplify a wrong answer for seconds.
+    math-verify rounds to six decimals, which makes all small numbers equal, and may spend seconds on a wrong answer.
     """
     from sympy import Derivative, Eq, Expr, Integral, Rational
 
@@ -103,7 +103,7 @@ def differ_in_value(answer: Any, reference: Any) -> bool:
 
 
 def limit_cpu_time(seconds: float) -> None:
-    """End this process after so much CPU time; 0 cancels. SIGPROF has no handler, so it also ends a computation inside C code."""
+    """Kill this process after this much CPU time; 0 cancels. SIGPROF has no handler, so it also interrupts C code."""
     if hasattr(signal, "setitimer"):
         signal.signal(signal.SIGPROF, signal.SIG_DFL)
         signal.setitimer(signal.ITIMER_PROF, seconds)

@@ -1,4 +1,4 @@
-"""What a sentence answers in words: those that it adds to its question, without a remark behind them and without what it denies."""
+"""Free-text answer matching by the content words that an answer adds to its question, without remarks and denials."""
 
 from __future__ import annotations
 
@@ -15,19 +15,21 @@ _LINKS = {"und": "and", "et": "and", "y": "and", "和": "and", "oder": "or", "ou
 _RELATIONS = frozenset(
     re.findall(
         r"\w+",
-        "under over above below before after behind near without unter über vor nach hinter neben ohne sous sur bajo sobre",
+        "under over above below before after behind near without "
+        "unter über vor nach hinter neben ohne sous sur bajo sobre",
     )
 )
-"""The words behind these are no answer without them."""
+"""Prepositions that belong to the answer: the words after them don't count on their own."""
 _NOT = re.compile(
-    r"\b(?:not|never|neither|cannot|nicht|kein\w*|nie|pas|jamais)\b|n't\b|^\W*(?:no|nein|non)\b|\bno (?=\w)|[不没非]|ない|ません"
+    r"\b(?:not|never|neither|cannot|nicht|kein\w*|nie|pas|jamais)\b|n't\b|^\W*(?:no|nein|non)\b|\bno (?=\w)"
+    r"|[不没非]|ない|ません"
 )
 _DENIES = re.compile(r"\b(?:no|not|never|without|nicht|kein\w*|ohne|pas|sans|sin)\W+\w+|[不没非]\w")
-"""What a question denies itself: "Which coffee has no caffeine?"."""
+"""A negation that belongs to the question: "Which coffee has no caffeine?"."""
 _BESIDES = re.compile(
     r"\A[^:]*:(?=\W*\w)|\b(?:than|als)\b.*|比.*|(?<=\w) \([^()]*\)|\b(?:is|are|was|were) \w+ by\b", re.DOTALL
 )
-"""A title before an answer, what something is compared with, a remark in parentheses, and the verb of "it was written by Goethe"."""
+"""Asides: a title before the answer, a comparison, a remark in parentheses, the verb of "was written by Goethe"."""
 _SENTENCE = re.compile(r"(?<!\b[^\W\d])(?<!\b[dmsj][rst])[.!?]+(?=\s|\Z)|\n+")
 _PART = re.compile(r"[,;:()\[\]–—]|\bbut\b|\bsondern\b|而")
 _TOKEN = re.compile(r"\d[\d.]*[a-z]*|[\u3040-\u30ff\u3400-\u9fff]|[^\W\u3040-\u9fff]+")
@@ -37,7 +39,8 @@ _WHICH = re.compile(
     rf"{_WHO.pattern}|\b(?:what|which|was|welche[rsnm]?|quel(?:le)?s?|cuál|qué|quale?)\b|什么|哪|何|どこ"
 )
 _OPEN = re.compile(
-    rf"{_WHICH.pattern}|\b(?:how|when|where|why|wie|wann|wo|woher|warum|comment|combien|quand|où|pourquoi|cómo|cuánto|cuándo|dónde)\b"
+    rf"{_WHICH.pattern}|\b(?:how|when|where|why|wie|wann|wo|woher|warum"
+    r"|comment|combien|quand|où|pourquoi|cómo|cuánto|cuándo|dónde)\b"
     r"|怎|为什么|多少|几|多[久长大高远重]"
 )
 
@@ -48,12 +51,12 @@ class Statement:
 
     words: tuple[str, ...]
     starts: frozenset[int] = frozenset()
-    """Where an answer may begin that the sentence ends with: behind a word that says nothing."""
+    """Indices at which a shorter, trailing answer may begin: after a word without content."""
 
     def agrees(self, other: Statement) -> bool:
-        """Whether both say the same, or one only ends with what the other says: "It was a certain Smith" and "Smith"."""
-        listed = "and" in self.words and sorted(self.words) == sorted(other.words)
-        return self.words == other.words or listed or self._ends_with(other) or other._ends_with(self)
+        """Return whether both are equal, or one ends with the other, as with "It was a certain Smith" and "Smith"."""
+        same_list = "and" in self.words and sorted(self.words) == sorted(other.words)
+        return self.words == other.words or same_list or self._ends_with(other) or other._ends_with(self)
 
     def _ends_with(self, other: Statement) -> bool:
         start = len(self.words) - len(other.words)
@@ -61,119 +64,140 @@ class Statement:
 
 
 def statement(text: str, question: str = "") -> Statement:
-    """What a text answers: its sentence with all words of the question, else the first or last one, whichever adds less to it."""
+    """Extract the answer of a text from the sentence that adds least to the question.
+
+    Sentences with all content words of the question are preferred. Otherwise the first or the last one is used.
+    """
     sentences = [sentence for sentence in _SENTENCE.split(_alike(text)) if _TOKEN.search(sentence)]
-    topic = {*added(question)}
-    shared = lambda sentence: len(topic & set(map(plain_word, _tokens(sentence))))
-    whole = [sentence for sentence in sentences if topic and shared(sentence) == len(topic)]
-    for asked in (
-        _asked(question),
-        frozenset[str](),
-    ):  # an answer with nothing but words of the question chooses one of them
-        for chosen in (whole, [*sentences[:1], *sentences[-1:]]):
-            said = [
-                (len(one.words), -shared(sentence), one)
-                for sentence in chosen
-                if (one := _said(sentence, asked, question)).words
-            ]
-            if said:
-                return min(said, key=lambda each: each[:2])[2]
+    topic = set(added(question))
+
+    def count_topic_words(sentence: str) -> int:
+        return len(topic & set(map(plain_word, _tokens(sentence))))
+
+    on_topic = [sentence for sentence in sentences if topic and count_topic_words(sentence) == len(topic)]
+    # The second pass ignores no words: an answer made only of words of the question chooses one of them.
+    for question_words in (_asked(question), frozenset[str]()):
+        for chosen in (on_topic, [*sentences[:1], *sentences[-1:]]):
+            candidates = []
+            for sentence in chosen:
+                candidate = _said(sentence, question_words, question)
+                if candidate.words:
+                    candidates.append((len(candidate.words), -count_topic_words(sentence), candidate))
+            if candidates:
+                return min(candidates, key=lambda ranked: ranked[:2])[2]
     return Statement(())
 
 
 def added(text: str, question: str = "") -> list[str]:
-    """The words of a text that say something, and do not stand in its question."""
-    asked = _asked(question)
-    return [plain_word(word) for word in _tokens(_alike(text)) if not _is_known(word, asked)]
+    """Return the content words of a text that are not in its question."""
+    question_words = _asked(question)
+    return [plain_word(word) for word in _tokens(_alike(text)) if not _is_known(word, question_words)]
 
 
 def affirms(text: str, question: str) -> bool | None:
-    """Whether a text repeats what its question asks, or denies it; None if it does neither."""
-    rest = [word for word in added(text, question) if not _NOT.search(word)]
-    asked = {*added(question)}
-    return None if rest or not asked or text.endswith("?") or not asked <= {*added(text)} else not _NOT.search(text)
+    """Return True if a text restates its question, False if it negates it, and None if it does neither."""
+    new_words = [word for word in added(text, question) if not _NOT.search(word)]
+    topic = set(added(question))
+    if new_words or not topic or text.endswith("?") or not topic <= set(added(text)):
+        return None
+    return not _NOT.search(text)
 
 
 def asks_whether(question: str) -> bool:
-    """Whether a question can be answered by yes or no."""
+    """Return whether a question can be answered by yes or no."""
     return question.rstrip().endswith(("?", "？")) and not _OPEN.search(question.casefold())
 
 
 def plain_word(word: str) -> str:
-    """`Monday's` and `Mondays` as `monday`."""
+    """Normalise case, plural and possessive: `Monday's` and `Mondays` become `monday`."""
     word = word.casefold().removesuffix("'s")
     return word.rstrip("s") or word
 
 
-def _said(sentence: str, asked: frozenset[str], question: str) -> Statement:
-    words, starts, denied = list[str](), set[int](), list[str]()
-    who, which = _WHO.search(question), _WHICH.search(question)
-    for denies in _DENIES.findall(question) if which else ():
-        sentence = sentence.replace(denies, " ")
-    for part in _PART.split(_BESIDES.sub(" ", sentence)):
-        tokens = _tokens(part)
-        if _NOT.search(part):
-            denied = denied or [
-                "not",
-                *(plain_word(word) for word in tokens if not (_is_known(word, asked) or _NOT.search(word))),
-            ]
+def _said(sentence: str, question_words: frozenset[str], question: str) -> Statement:
+    """Extract the answer words of one sentence. A negated clause counts only if there is nothing else."""
+    words: list[str] = []
+    starts: set[int] = set()
+    denied: list[str] = []
+    asks_who = _WHO.search(question)
+    asks_which = _WHICH.search(question)
+    for clause in _split_clauses(sentence, question):
+        tokens = _tokens(clause)
+        if _NOT.search(clause):
+            content = [word for word in tokens if not (_is_known(word, question_words) or _NOT.search(word))]
+            denied = denied or ["not", *map(plain_word, content)]
             continue
-        if words and tokens and tokens[0] in _IS:
-            words, starts = [], set()  # "The capital, a city of ten million, is Lima"
-        elif (
-            words
-            and tokens
-            and tokens[0] != "or"
-            and (tokens[0] in FUNCTION_WORDS or not FUNCTION_WORDS.isdisjoint({*tokens} - _ARTICLES))
-        ):
-            break  # a remark; in "Lima, Ohio" and in a list all words count
+        if words and tokens and tokens[0] in _IS:  # "The capital, a city of ten million, is Lima"
+            words = []
+            starts = set()
+        elif words and tokens and _is_remark(tokens):
+            break
         for n, (before, word) in enumerate(zip(["", *tokens], tokens, strict=False)):
-            if (
-                which
-                and words
-                and word in _IS
-                and any(plain_word(later) in asked - FUNCTION_WORDS for later in tokens[n:])
-            ):
+            if asks_which and words and word in _IS and _mentions_topic(tokens[n:], question_words):
                 return Statement(tuple(words))  # "Lima is the capital and largest city"
-            if not _is_known(word, asked):
-                begins = _is_known(before, asked) or (who and before not in ("and", "or"))
-                if before and begins and not (words and words[-1] in _RELATIONS):
+            if not _is_known(word, question_words):
+                may_start = _is_known(before, question_words) or (asks_who and before not in ("and", "or"))
+                if before and may_start and not (words and words[-1] in _RELATIONS):
                     starts.add(len(words))
                 words.append(plain_word(word))
-    return Statement(tuple(words), frozenset(starts)) if words else Statement(tuple(denied))
+    if not words:
+        return Statement(tuple(denied))
+    return Statement(tuple(words), frozenset(starts))
+
+
+def _split_clauses(sentence: str, question: str) -> list[str]:
+    """Split a sentence into clauses, without asides and without negations that repeat the question."""
+    if _WHICH.search(question):
+        for negation in _DENIES.findall(question):
+            sentence = sentence.replace(negation, " ")
+    return _PART.split(_BESIDES.sub(" ", sentence))
+
+
+def _is_remark(tokens: list[str]) -> bool:
+    """Return whether a later clause is a remark. In "Lima, Ohio" and in a list, all words count."""
+    if tokens[0] == "or":
+        return False
+    return tokens[0] in FUNCTION_WORDS or not FUNCTION_WORDS.isdisjoint(set(tokens) - _ARTICLES)
+
+
+def _mentions_topic(tokens: list[str], question_words: frozenset[str]) -> bool:
+    return not (question_words - FUNCTION_WORDS).isdisjoint(map(plain_word, tokens))
 
 
 def _alike(text: str) -> str:
-    """A text in small letters, with each quantity as one word."""
-    parts, at = list[str](), 0
+    """Lower-case a text and write each quantity as one canonical word."""
+    parts: list[str] = []
+    end = 0
     for quantity in quantities_in(text):
-        parts += [text[at : quantity.start], f" {quantity} "]
-        at = quantity.end
-    return "".join([*parts, text[at:]]).lower()
+        parts += [text[end : quantity.start], f" {quantity} "]
+        end = quantity.end
+    return "".join([*parts, text[end:]]).lower()
 
 
 def _tokens(text: str) -> list[str]:
     return [_LINKS.get(word, word) for word in _TOKEN.findall(text)]
 
 
-def _is_known(word: str, asked: frozenset[str]) -> bool:
+def _is_known(word: str, question_words: frozenset[str]) -> bool:
     plain = plain_word(word)
-    return (
-        word in FUNCTION_WORDS
-        or plain in asked
-        or (len(word) > 3 and any(_have_one_stem(plain, other) for other in asked))
-    )
+    if word in FUNCTION_WORDS or plain in question_words:
+        return True
+    return len(word) > 3 and any(_have_one_stem(plain, other) for other in question_words)
 
 
 def _have_one_stem(word: str, other: str) -> bool:
-    """Whether they differ only in their endings: `return` and `returned`."""
+    """Return whether two words differ only in their endings, like `return` and `returned`."""
     return len(other) > 3 and abs(len(word) - len(other)) < 4 and (word.startswith(other) or other.startswith(word))
 
 
 @lru_cache(maxsize=1024)
 def _asked(question: str) -> frozenset[str]:
-    """The words of a question but those that it offers as answers. A text before the question is none of it."""
+    """Return the words of a question, except the options that it offers. Text before the question is ignored."""
     sentences = [sentence for sentence in re.split(r"(?<=\?)|\n+", question) if _TOKEN.search(sentence)]
-    last = next((sentence for sentence in reversed(sentences) if "?" in sentence), sentences[-1] if sentences else "")
-    offered = {plain_word(word) for found in _CHOICE.findall(last.casefold()) for word in found if word}
-    return frozenset(map(plain_word, _tokens(_alike(re.split(r"[.!]\s", last)[-1])))) - offered
+    questions = [sentence for sentence in sentences if "?" in sentence]
+    last = (questions or sentences or [""])[-1]
+    options: set[str] = set()
+    for groups in _CHOICE.findall(last.casefold()):
+        options.update(plain_word(word) for word in groups if word)
+    words = _tokens(_alike(re.split(r"[.!]\s", last)[-1]))
+    return frozenset(map(plain_word, words)) - options

@@ -140,7 +140,8 @@ def label(
             continue
         outcome = min(max(sum(prefers) / len(prefers), clamp), 1 - clamp)
         comparisons[record.id].append(Comparison(i, j, outcome, annotator=name))
-    clear = [value for pair in pairs for value in (pair.straight, pair.swapped) if value is not None]
+    answers = [answer for pair in pairs for answer in (pair.straight, pair.swapped)]
+    clear = [answer for answer in answers if answer is not None]
     examples = []
     for record in records:
         if comparisons[record.id]:

@@ -1,4 +1,4 @@
-"""Programs that a model writes: run in a sandbox, and scored by tests."""
+"""Code execution rewards: programs that a model writes are run in a sandbox and scored by unit tests."""
 
 from preftune.judges.programs.extraction import program_in
 from preftune.judges.programs.runner import MEGABYTES, SECONDS, run, run_all

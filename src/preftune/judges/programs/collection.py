@@ -38,7 +38,8 @@ def parse_tests(code: str) -> ast.Module:
     """Parse test code. Raises ValueError if it is not Python."""
     try:
         with warnings.catch_warnings(action="ignore"):  # Published tests have invalid escape sequences.
-            return ast.parse(textwrap.dedent(code) if code.lstrip("\r\n").startswith((" ", "\t")) else code)
+            is_indented = code.lstrip("\r\n").startswith((" ", "\t"))
+            return ast.parse(textwrap.dedent(code) if is_indented else code)
     except (SyntaxError, ValueError, RecursionError) as error:
         raise ValueError(t("the tests are not valid Python: {error}", error)) from None
 
@@ -80,21 +81,20 @@ def _name_of(node: ast.AST) -> str:
 
 
 def _loaded_names(*nodes: ast.AST) -> set[str]:
-    return {
-        name.id
-        for node in nodes
-        for name in ast.walk(node)
-        if isinstance(name, ast.Name) and isinstance(name.ctx, ast.Load)
-    }
+    return _find_names(nodes, ast.Load)
 
 
 def _stored_names(*nodes: ast.AST) -> set[str]:
-    return {
-        name.id
-        for node in nodes
-        for name in ast.walk(node)
-        if isinstance(name, ast.Name) and isinstance(name.ctx, ast.Store)
-    }
+    return _find_names(nodes, ast.Store)
+
+
+def _find_names(nodes: Sequence[ast.AST], context: type[ast.expr_context]) -> set[str]:
+    names = set()
+    for node in nodes:
+        for child in ast.walk(node):
+            if isinstance(child, ast.Name) and isinstance(child.ctx, context):
+                names.add(child.id)
+    return names
 
 
 def _drop_test_runners(statements: Sequence[ast.stmt]) -> Iterator[ast.stmt]:
@@ -125,7 +125,8 @@ def _call_check(statements: Sequence[ast.stmt], entry_point: str) -> list[ast.st
 
 def _require_supported(module: ast.Module) -> None:
     """Raise ValueError for an import or a pytest feature that would make every answer fail."""
-    optional = {id(child) for node in ast.walk(module) if isinstance(node, ast.Try) for child in node.body}
+    try_blocks = [node for node in ast.walk(module) if isinstance(node, ast.Try)]
+    optional = {id(child) for block in try_blocks for child in block.body}
     for node in ast.walk(module):
         modules, features = [], []
         if isinstance(node, ast.Import):
@@ -180,9 +181,13 @@ def _find_answer_names(module: ast.Module, entry_point: str) -> tuple[str, ...]:
         names.add(entry_point)
     if not names and not imports_answer:
         calls = [node for node in ast.walk(module) if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)]
-        innermost = [call for call in calls if sum(isinstance(node, ast.Call) for node in ast.walk(call)) == 1]
+        innermost = [call for call in calls if _count_calls(call) == 1]
         names = {_name_of(call) for call in innermost[:1]} - defined
     return tuple(sorted(names))
+
+
+def _count_calls(root: ast.AST) -> int:
+    return sum(isinstance(node, ast.Call) for node in ast.walk(root))
 
 
 def _is_check(statement: ast.stmt, functions: set[str]) -> bool:
@@ -213,7 +218,8 @@ def _split_checks(statements: Sequence[ast.stmt], sources: Sequence[str], checks
         if index not in checks:
             before.append(source)
             continue
-        yield "\n".join([*before, source, *(sources[index + 1 :] if index == checks[-1] else [])])
+        after = sources[index + 1 :] if index == checks[-1] else []
+        yield "\n".join([*before, source, *after])
         # Later checks may depend on its side effects, as after `assert stack.pop() == 1`, but not on its outcome.
         if variables & (_loaded_names(statement) | _stored_names(statement)):
             tolerant = ast.Try([statement], [ast.ExceptHandler(ast.Name("Exception"), None, [ast.Pass()])], [], [])
@@ -233,7 +239,9 @@ def _find_test_functions(module: ast.Module) -> Iterator[tuple[tuple[str, ...], 
         is_unittest = any(_name_of(base).endswith("TestCase") for node in lineage for base in node.bases)
         if not (is_unittest or name.startswith("Test")) or _is_skipped(owner.decorator_list):
             continue
-        methods = {node.name: node for base in reversed(lineage) for node in base.body if isinstance(node, _Function)}
+        methods: dict[str, _Function] = {}
+        for base in reversed(lineage):
+            methods |= {node.name: node for node in base.body if isinstance(node, _Function)}
         for method in filter(_is_test, methods.values()):
             yield (name, method.name), _count_cases(module, method, [*method.decorator_list, *owner.decorator_list])
 

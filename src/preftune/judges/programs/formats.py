@@ -1,4 +1,4 @@
-"""Reads the tests of a record: the formats of HumanEval, MBPP and APPS, pytest and unittest files, and plain asserts."""
+"""Reads the tests of a record: HumanEval, MBPP and APPS formats, pytest and unittest files, and plain asserts."""
 
 from __future__ import annotations
 
@@ -61,7 +61,9 @@ class Suite:
 
 def read_suite(example: Example, column: str) -> Suite:
     """Return the tests of a record. Raises ValueError if it has none, or if they cannot be understood."""
-    candidates = (column, *_OTHER_COLUMNS) if column == DEFAULT_COLUMN else (column,)
+    candidates = [column]
+    if column == DEFAULT_COLUMN:
+        candidates += _OTHER_COLUMNS
     value: Any = next((example.meta[name] for name in candidates if example.meta.get(name)), [])
     value = _parse_cell(value)
     setup = "\n".join(_join_lines(_parse_cell(example.meta.get(name) or "")) for name in _SETUP_COLUMNS)
@@ -100,7 +102,9 @@ def _parse_cell(value: Any) -> Any:
 
 
 def _join_lines(value: Any) -> str:
-    return "\n".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+    if isinstance(value, list | tuple):
+        return "\n".join(map(str, value))
+    return str(value)
 
 
 def _read_starter_code(example: Example, entry_point: str) -> tuple[str, str]:
@@ -110,7 +114,10 @@ def _read_starter_code(example: Example, entry_point: str) -> tuple[str, str]:
     """
     if not entry_point or not example.prompt:
         return "", ""
-    prompt = example.prompt if isinstance(example.prompt, str) else example.prompt[-1].content
+    if isinstance(example.prompt, str):
+        prompt = example.prompt
+    else:
+        prompt = example.prompt[-1].content
     code = program_in(str(prompt))
     for ending in ("", "\n    pass"):
         try:

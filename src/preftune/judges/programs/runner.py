@@ -22,7 +22,8 @@ from preftune.errors import UserError
 from preftune.judges.sandbox.modules import find_packages
 from preftune.language import t
 
-SECONDS, MEGABYTES = 5, 512
+SECONDS = 5
+MEGABYTES = 512
 """CPU time and memory of a program that `run` starts."""
 MAX_SHOWN_CHARACTERS = 8000
 _WALL_TIME_FACTOR = 4
@@ -133,8 +134,12 @@ class _Child:
         received = b""
         with selectors.DefaultSelector() as selector:
             selector.register(self._status, selectors.EVENT_READ)
-            while len(received) < _MAX_STATUS_BYTES and (remaining := deadline - time.monotonic()) > 0:
-                if not selector.select(remaining) or not (chunk := self._status.read(4096)):
+            while len(received) < _MAX_STATUS_BYTES:
+                remaining = deadline - time.monotonic()
+                if remaining <= 0 or not selector.select(remaining):
+                    break
+                chunk = self._status.read(4096)
+                if not chunk:
                     break
                 received += chunk
         return received

@@ -94,7 +94,9 @@ class CheckedTests:
         example, problem = refused[0]
         fix = t("Correct the tests, or remove the record.")
         if len(refused) > 1:
-            others = ", ".join(other.where for other, _ in refused[1:4]) + (" ..." if len(refused) > 4 else "")
+            others = ", ".join(other.where for other, _ in refused[1:4])
+            if len(refused) > 4:
+                others += " ..."
             fix = t(
                 "Correct the tests, or remove the record. {n} records have unusable tests; next: {others}",
                 len(refused),

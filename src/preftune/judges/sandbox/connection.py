@@ -22,12 +22,9 @@ from preftune.judges.sandbox.proxies import OPERATIONS, SPECIAL_METHODS, ProxyCl
 from preftune.judges.sandbox.values import PLAIN_TYPES, Transfer, find_plain_base, to_plain
 
 _OPERATIONS = {**OPERATIONS, "plain": to_plain}
-_SHARED_EXCEPTIONS = [
-    value
-    for module in (builtins, dataclasses, decimal, json, queue, re, statistics)
-    for value in vars(module).values()
-    if isinstance(value, type) and issubclass(value, BaseException)
-]
+_EXCEPTION_MODULES = (builtins, dataclasses, decimal, json, queue, re, statistics)
+_MEMBERS = [value for module in _EXCEPTION_MODULES for value in vars(module).values()]
+_SHARED_EXCEPTIONS = [value for value in _MEMBERS if isinstance(value, type) and issubclass(value, BaseException)]
 _SHARED_CLASSES = [object, *PLAIN_TYPES.values(), *_SHARED_EXCEPTIONS]
 """Classes that cross by their index. Both processes are forks of one server, so they have the same list."""
 _SHARED_INDEX = {id(kind): index for index, kind in enumerate(_SHARED_CLASSES)}
@@ -119,7 +116,7 @@ class Connection:
         if not isinstance(value, type):
             kind = transfer.encode(type(value))
             return ["object", self._export(value), kind]
-        methods = [name for name in SPECIAL_METHODS if any(vars(base).get(name) for base in value.__mro__)]
+        methods = [name for name in SPECIAL_METHODS if _defines_method(value, name)]
         description = transfer.encode_all([value.__name__, value.__bases__, methods, find_plain_base(value)])
         return ["class", self._export(value), description]
 
@@ -143,7 +140,8 @@ class Connection:
         raise ValueError("unknown tag")
 
     def _create_class(self, name: str, bases: list[type], methods: list[str], plain_base: type | None) -> type:
-        if exception_bases := tuple(base for base in bases if issubclass(base, BaseException)):
+        exception_bases = tuple(base for base in bases if issubclass(base, BaseException))
+        if exception_bases:
             return type(name, exception_bases, {"__str__": lambda error: vars(error).get(_MESSAGE, "")})
         if plain_base is not None and plain_base not in PLAIN_TYPES.values():
             raise TypeError("not a plain type")
@@ -160,6 +158,10 @@ class Connection:
         self._imported[handle] = stand_in
         self._imported_handles[id(stand_in)] = handle
         return stand_in
+
+
+def _defines_method(kind: type, name: str) -> bool:
+    return any(vars(base).get(name) for base in kind.__mro__)
 
 
 @contextlib.contextmanager

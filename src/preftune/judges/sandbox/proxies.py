@@ -132,7 +132,7 @@ def create_proxy(kind: type[Proxy]) -> Proxy:
 
 
 def unwrap(value: Any) -> Any:
-    """Return the plain value of a proxy whose class derives from a plain type. Other values are returned as they are."""
+    """Return the plain value of a proxy whose class derives from a plain type. Other values are returned unchanged."""
     if not isinstance(value, Proxy) or value._plain_base is None:
         return value
     plain = value._request("plain", value)

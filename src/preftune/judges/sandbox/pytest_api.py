@@ -72,7 +72,9 @@ class approx:
 
 def _to_builtin(value: Any) -> Any:
     numpy = sys.modules.get("numpy")
-    return value.tolist() if numpy and isinstance(value, numpy.ndarray | numpy.generic) else unwrap(value)
+    if numpy and isinstance(value, numpy.ndarray | numpy.generic):
+        return value.tolist()
+    return unwrap(value)
 
 
 class raises:
@@ -109,7 +111,7 @@ class param:
     def __init__(self, *values: Any, marks: Any = (), id: str | None = None) -> None:
         self.values = values
         marks = marks if isinstance(marks, list | tuple) else [marks]
-        self.skipped = any(one.name in SKIPPING_MARKS for one in marks)
+        self.skipped = any(given.name in SKIPPING_MARKS for given in marks)
 
 
 class _Mark:
@@ -161,7 +163,10 @@ def fixture(function: Any = None, *, autouse: bool = False, scope: str = "functi
 def list_cases(test: Any, owner: type | None) -> list[dict[str, Any]]:
     """Return the arguments of each parametrized case of a test, or one empty case."""
     sets = [*getattr(test, "parameter_sets", []), *getattr(owner, "parameter_sets", [])]
-    return [{name: value for case in cases for name, value in case.items()} for cases in itertools.product(*sets)]
+    merged = []
+    for cases in itertools.product(*sets):
+        merged.append({name: value for case in cases for name, value in case.items()})
+    return merged
 
 
 def run_case(namespace: dict[str, Any], owner: type | None, name: str, arguments: dict[str, Any]) -> None:

@@ -136,9 +136,10 @@ def _run_call_test(
     names: list[str], look_up: Callable[[str], Any], function: str, arguments: list[Any], expected: Any
 ) -> None:
     """Call a function, or a method of `Solution`, and compare as APPS does. Raises if the test fails."""
-    call = (
-        getattr(look_up("Solution")(), function) if "Solution" in names and function not in names else look_up(function)
-    )
+    if "Solution" in names and function not in names:
+        call = getattr(look_up("Solution")(), function)
+    else:
+        call = look_up(function)
     result = call(*map(_restore_integer_keys, arguments))
     # The expected value was stored as JSON, which has neither tuples nor integer keys. APPS often wraps it in a list.
     actual = json.loads(json.dumps(unwrap(result), default=_to_json))

@@ -155,7 +155,10 @@ class Transfer:
 
 def find_plain_base(kind: type) -> type | None:
     """Return the plain type that a class derives from, such as `tuple` for a named tuple."""
-    return next((base for base in kind.__mro__ if base in _SCALARS or base in _IMMUTABLE or base in _MUTABLE), None)
+    for base in kind.__mro__:
+        if base in _SCALARS or base in _IMMUTABLE or base in _MUTABLE:
+            return base
+    return None
 
 
 def to_plain(value: Any) -> Any:
