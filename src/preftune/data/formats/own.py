@@ -1,4 +1,4 @@
-"""Preftune's own format: one JSON object with all fields of the record."""
+"""Preftune's native format: one JSON object with all fields of the record."""
 
 from __future__ import annotations
 
@@ -15,33 +15,43 @@ from preftune.data.formats.transcripts import is_transcript
 from preftune.data.reasons import RowError
 from preftune.data.records import Comparison, Example, Message, Response, SpanLabel, StepLabel
 
-_NESTED: dict[str, type] = {"responses": Response, "comparisons": Comparison, "steps": StepLabel, "spans": SpanLabel, "prompt": Message}
+_NESTED: dict[str, type] = {
+    "responses": Response,
+    "comparisons": Comparison,
+    "steps": StepLabel,
+    "spans": SpanLabel,
+    "prompt": Message,
+}
 
 
 def own(row: Row) -> Example:
-    """The record of a row written by `own_row`. Raises RowError for unknown fields, wrong types and wrong indices."""
+    """Parse a row written by `to_native_row`. Raises RowError for unknown fields, wrong types and wrong indices."""
     _refuse_unknown(row, Example)
     try:
         record = _adapter().validate_python(dict(row))
     except ValidationError as error:
         deepest = max(error.errors(), key=lambda item: len(item["loc"]))  # for a union: the type that matched best
         place = ".".join(str(step) for step in deepest["loc"])
-        raise RowError("missing_field" if deepest["type"] == "missing" else "wrong_type", f"{place}: {deepest['msg']}") from None
+        raise RowError(
+            "missing_field" if deepest["type"] == "missing" else "wrong_type", f"{place}: {deepest['msg']}"
+        ) from None
     _check_references(record)
     return record
 
 
 def own_row(example: Example) -> dict[str, Any]:
-    """The record as JSON data, without default values and without `where`."""
+    """Return the record as JSON data, without default values and without `where`."""
     row = _adapter().dump_python(example, exclude_defaults=True, warnings=False)
     return {name: _with_lists(value) for name, value in row.items() if name != "where"}
 
 
 def _with_lists(value: Any) -> Any:
-    """The value with lists instead of tuples."""
+    """Return the value with lists instead of tuples."""
     if isinstance(value, Mapping):
         return {name: _with_lists(item) for name, item in value.items()}
-    return [_with_lists(item) for item in value] if isinstance(value, list | tuple) else value
+    if isinstance(value, list | tuple):
+        return [_with_lists(item) for item in value]
+    return value
 
 
 @cache
@@ -56,8 +66,9 @@ def _refuse_unknown(row: Any, kind: type) -> None:
     for name, value in row.items():
         if name not in names:
             raise RowError("unknown_field", f"{name} in {kind.__name__}, which has {', '.join(sorted(names))}")
-        for item in value if name in _NESTED and isinstance(value, (list, tuple)) else ():
-            _refuse_unknown(item, _NESTED[name])
+        if name in _NESTED and isinstance(value, (list, tuple)):
+            for item in value:
+                _refuse_unknown(item, _NESTED[name])
 
 
 def _check_references(record: Example) -> None:
@@ -66,11 +77,13 @@ def _check_references(record: Example) -> None:
     for response in record.responses:
         _check_response(response)
     count = len(record.responses)
-    for judged in record.comparisons:
-        if not (0 <= judged.first < count and 0 <= judged.second < count and judged.first != judged.second):
-            raise RowError("bad_comparison", f"{judged.first} with {judged.second}, for {count} responses")
-        if not 0 <= judged.outcome <= 1:
-            raise RowError("bad_comparison", f"outcome {judged.outcome}")
+    for comparison in record.comparisons:
+        first = comparison.first
+        second = comparison.second
+        if not (0 <= first < count and 0 <= second < count and first != second):
+            raise RowError("bad_comparison", f"{first} with {second}, for {count} responses")
+        if not 0 <= comparison.outcome <= 1:
+            raise RowError("bad_comparison", f"outcome {comparison.outcome}")
 
 
 def _check_response(response: Response) -> None:
