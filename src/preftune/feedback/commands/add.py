@@ -1,4 +1,4 @@
-"""`preftune feedback add`, `generate` and `import`: responses to be judged, also new ones of models, and judgements made elsewhere."""
+"""`preftune feedback add`, `generate` and `import`: add responses to annotate, sample new ones, import annotations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ import typer
 from preftune.cli import options
 from preftune.cli.console import say
 from preftune.errors import UserError
-from preftune.feedback.commands import PROJECT, Project, require
+from preftune.feedback.commands import PROJECT, Project
+from preftune.feedback.requirements import require
 from preftune.language import listed, plural, t
 from preftune.text import read_text
 
@@ -24,27 +25,41 @@ if TYPE_CHECKING:
 @options.reads_data
 def add(
     context: typer.Context,
-    files: Annotated[list[str], typer.Argument(metavar="FILE", help="Records with the responses to be judged.", show_default=False)],
+    files: Annotated[
+        list[str], typer.Argument(metavar="FILE", help="Records with the responses to annotate.", show_default=False)
+    ],
     project: Project = PROJECT,
     task: Annotated[str, typer.Option(help="Kind of task: pair, rank, rate, steps, spans, write or edit.")] = "pair",
     name: Annotated[str | None, typer.Option(help="Name of the task; the kind unless given.")] = None,
-    overlap: Annotated[int, typer.Option(min=1, help="How many different annotators judge each question.")] = 1,
-    gold: Annotated[bool, typer.Option(help="The records hold your own preferences: annotators are checked against them.")] = False,
-    guideline: Annotated[Path | None, typer.Option(help="Markdown file that annotators can read while they judge.")] = None,
-    informative: Annotated[bool, typer.Option(help="Give out the pairs in a random order, not in that of the files.")] = False,
+    overlap: Annotated[int, typer.Option(min=1, help="How many different annotators label each item.")] = 1,
+    gold: Annotated[
+        bool, typer.Option(help="The records hold your own preferences: annotators are checked against them.")
+    ] = False,
+    guideline: Annotated[
+        Path | None, typer.Option(help="Markdown file with the annotation guideline that annotators see.")
+    ] = None,
+    informative: Annotated[
+        bool, typer.Option(help="Assign the pairs in random order instead of the order of the files.")
+    ] = False,
     strength: Annotated[bool, typer.Option(help="Ask how much better a response is (pair).")] = True,
     attributes: Annotated[
         str, typer.Option(help="What is rated, such as 'polite, correct' (rate; pair and rank too).")
     ] = "helpful, honest, harmless",
     scale: Annotated[int, typer.Option(help="The highest score; 1 is the lowest (rate).")] = 5,
-    labels: Annotated[str, typer.Option(help="What the lowest and the highest score mean, such as 'poor, excellent' (rate).")] = "",
-    categories: Annotated[str, typer.Option(help="What can be marked in a text (spans).")] = "irrelevant, wrong, incomplete",
-    comments: Annotated[bool, typer.Option(help="Annotators may say what should be better, and correct an answer.")] = False,
+    labels: Annotated[
+        str, typer.Option(help="What the lowest and the highest score mean, such as 'poor, excellent' (rate).")
+    ] = "",
+    categories: Annotated[
+        str, typer.Option(help="What can be marked in a text (spans).")
+    ] = "irrelevant, wrong, incomplete",
+    comments: Annotated[
+        bool, typer.Option(help="Annotators may say what should be better, and correct an answer.")
+    ] = False,
     **reading: Any,
 ) -> None:
-    """Add responses to be judged: from `preftune sample`, or any format that Preftune reads.
+    """Add responses to annotate: from `preftune sample`, or in any format that Preftune reads.
 
-    Responses of several files to the same prompt are compared with each other. For a task that exists, the options that you give change it.
+    Responses to the same prompt in different files are compared. If the task exists, the options you give update it.
     """
     require("sqlalchemy")
     from preftune.data import formats
@@ -58,43 +73,72 @@ def add(
     kind_of(task)
     text = None if guideline is None else read_text(guideline)
     read = formats.read_prompts if task == "write" else formats.read
-    ready, unseen = Path(tempfile.mkdtemp(prefix="preftune-")), dict[str, str]()
+    ready = Path(tempfile.mkdtemp(prefix="preftune-"))
+    image_problems: dict[str, str] = {}
     context.call_on_close(lambda: shutil.rmtree(ready, ignore_errors=True))
     tables = []
     for file in sources(files):
         table, problems = pictures.beside(file, ready)
         tables.append(table)
-        unseen |= problems
+        image_problems |= problems
     try:
-        found = pictures.without_unseen(read(tables, images="named", **reading), unseen)
+        dataset = pictures.without_unseen(read(tables, images="named", **reading), image_problems)
     except OnlyPrompts as error:
-        fix = "Let a model answer them: preftune feedback generate FILE --model MODEL. Or let people write answers: --task write"
+        fix = (
+            "Let a model answer them: preftune feedback generate FILE --model MODEL. "
+            "Or let people write answers: --task write"
+        )
         raise UserError(error.what, where=error.where, fix=fix) from None
-    for line in found.account.lines():
+    for line in dataset.account.lines():
         say(line)
-    for line in found.losses():
+    for line in dataset.losses():
         say(line)
-    examples = found.examples if gold else merged(found.examples) if len(files) > 1 else together(found.examples, task)
+    if gold:
+        examples = list(dataset.examples)
+    elif len(files) > 1:
+        examples = merged(dataset.examples)
+    else:
+        examples = together(dataset.examples, task)
     rows = list(items_of(examples, task))
     if gold:
-        rows = [one._replace(gold=own_judgement(example, task)) for one, example in zip(rows, examples, strict=True)]
-    given = lambda option: getattr(context.get_parameter_source(option), "name", "") != "DEFAULT"  # a task keeps its other settings
-    asked: dict[str, Any] = {"informative": informative, "strength": strength, "scale": scale, "comments": comments}
-    asked |= {"attributes": names_in(attributes), "labels": names_in(labels), "categories": names_in(categories)}
-    options = {option: value for option, value in asked.items() if given(option)}
+        rows = [item._replace(gold=own_judgement(example, task)) for item, example in zip(rows, examples, strict=True)]
+    all_options: dict[str, Any] = {
+        "informative": informative,
+        "strength": strength,
+        "scale": scale,
+        "comments": comments,
+        "attributes": names_in(attributes),
+        "labels": names_in(labels),
+        "categories": names_in(categories),
+    }
+    # An existing task keeps the settings that are not on the command line.
+    options = {option: value for option, value in all_options.items() if _is_given(context, option)}
     engine = open_database(project)
     pictures.store(engine, ready)
     added = extend(
-        engine, name or task, task, rows, overlap=overlap if given("overlap") else None, options=options, guideline=text,
+        engine,
+        name or task,
+        task,
+        rows,
+        overlap=overlap if _is_given(context, "overlap") else None,
+        options=options,
+        guideline=text,
         source=", ".join(Path(file).name for file in files),
-    )  # fmt: skip
-    judges = plural("{n} annotator judges each", "{n} annotators judge each", added.overlap)
+    )
+    per_item = plural("{n} annotator judges each", "{n} annotators judge each", added.overlap)
     line = plural("{n} question added to {project}", "{n} questions added to {project}", added.new, project)
-    say(line + (t(", {n} were there already", added.known) if added.known else "") + t("; {judges}.", judges))
+    if added.known:
+        line += t(", {n} were there already", added.known)
+    say(line + t("; {judges}.", per_item))
     if added.equal:
         say(t("{n} left out: all answers are equal, so there is nothing to choose.", added.equal))
     if added.changed:
         say(t("Changed for the whole task: {changed}.", ", ".join(added.changed)))
+
+
+def _is_given(context: typer.Context, option: str) -> bool:
+    """Return whether the user set an option, rather than leaving it at its default."""
+    return getattr(context.get_parameter_source(option), "name", "") != "DEFAULT"
 
 
 def import_judgements(
@@ -102,7 +146,8 @@ def import_judgements(
         list[str],
         typer.Argument(
             metavar="FILE",
-            help="Judgements of people with their names, and the settings of the tool: CONFIG.xml of Label Studio, config.yaml of Potato.",
+            help="Annotations with annotator names, and the tool's settings: "
+            "Label Studio's CONFIG.xml or Potato's config.yaml.",
             show_default=False,
         ),
     ],
@@ -111,7 +156,7 @@ def import_judgements(
     limit: Annotated[int | None, typer.Option(min=1, help="Read at most so many rows of each file.")] = None,
     columns: options.Columns = None,
 ) -> None:
-    """Add judgements that people made elsewhere: a table, Label Studio, Argilla, Potato, or any format that Preftune reads."""
+    """Import existing annotations: a table, Label Studio, Argilla, Potato, or any format that Preftune reads."""
     require("sqlalchemy")
     from preftune.feedback import pictures
     from preftune.feedback.database import open_database
@@ -119,53 +164,65 @@ def import_judgements(
     from preftune.feedback.imports import add_judged
 
     with tempfile.TemporaryDirectory(prefix="preftune-") as ready:
-        found = read_judgements(files, limit, columns, Path(ready))
+        imported = read_judgements(files, limit, columns, Path(ready))
         engine = open_database(project)
         pictures.store(engine, Path(ready))
-    for line in (*found.account.lines(), *found.notes):
+    for line in (*imported.account.lines(), *imported.notes):
         say(line)
     new, known = add_judged(
         engine,
         name or Path(files[0]).resolve().name.partition(".")[0],
-        found.judged,
+        imported.judged,
         ", ".join(Path(file).name for file in files),
     )
-    people = len({one.annotator.casefold() for one in found.judged})
+    people = len({annotation.annotator.casefold() for annotation in imported.judged})
     parts = [t("{new} judgements of {people} annotators added to {project}", new, people, project)]
-    parts += [t("{n} were there already", known)] if known else []
-    if reasons := found.left_out:
-        parts.append(t("{n} left out ({reasons})", reasons.total(), listed(t(reason) + f": {n}" for reason, n in reasons.most_common())))
-    say(listed(parts) + t("; {n} read", len(found.judged) + reasons.total()))
+    if known:
+        parts.append(t("{n} were there already", known))
+    dropped = imported.left_out
+    if dropped:
+        reasons = listed(t(reason) + f": {n}" for reason, n in dropped.most_common())
+        parts.append(t("{n} left out ({reasons})", dropped.total(), reasons))
+    say(listed(parts) + t("; {n} read", len(imported.judged) + dropped.total()))
 
 
 def own_judgement(example: Example, kind: str) -> dict[str, Any]:
-    """What the record's own ranks, scores or comparisons say, as a judgement."""
+    """Convert a record's ranks, scores or comparisons to the gold annotation of its item."""
     from preftune.data.formats.order import ordering
 
-    scores = [one for one in ordering(example) if one is not None]
-    if kind not in ("pair", "rank") or len(example.responses) > (2 if kind == "pair" else 9) or len(scores) < len(example.responses):
+    scores = [score for score in ordering(example) if score is not None]
+    max_responses = 2 if kind == "pair" else 9
+    if kind not in ("pair", "rank") or len(example.responses) > max_responses or len(scores) < len(example.responses):
         fix = "Give records with two ranked responses for --task pair, or up to nine for --task rank."
         raise UserError("no preference of your own to check annotators against", where=example.where, fix=fix)
     best = max(scores)
     if kind == "pair":
         return {"winner": None if scores[0] == scores[1] else scores.index(best), "both_bad": False, "strength": None}
-    return {"ranks": [1 + sum(other > one for other in scores) for one in scores]}
+    return {"ranks": [1 + sum(other > score for other in scores) for score in scores]}
 
 
 @options.reads_data
 def generate(
     questions: Annotated[
-        list[str], typer.Argument(metavar="FILE", help="Questions: a text file with one on each line, or any table.", show_default=False)
+        list[str],
+        typer.Argument(
+            metavar="FILE", help="Questions: a text file with one on each line, or any table.", show_default=False
+        ),
     ],
     model: Annotated[
-        list[str], typer.Option(help="One or two models: a folder, a Hub id, smollm2, or https://HOST/v1#MODEL.", show_default=False)
+        list[str],
+        typer.Option(
+            help="One or two models: a folder, a Hub id, smollm2, or https://HOST/v1#MODEL.", show_default=False
+        ),
     ],
     project: Project = PROJECT,
     name: Annotated[str, typer.Option(help="Name of the task.")] = "answers",
-    overlap: Annotated[int, typer.Option(min=1, help="How many different annotators judge each pair.")] = 1,
+    overlap: Annotated[int, typer.Option(min=1, help="How many different annotators label each pair.")] = 1,
     n: Annotated[
         int | None,
-        typer.Option("-n", min=1, help="Answers of each model. Default: two of one model, else one.", show_default=False),
+        typer.Option(
+            "-n", min=1, help="Answers of each model. Default: two of one model, else one.", show_default=False
+        ),
     ] = None,
     second: Annotated[bool, typer.Option("--second", help="Each question has an answer: write one more.")] = False,
     temperature: options.Temperature = 0.8,
@@ -175,7 +232,7 @@ def generate(
     output: Annotated[Path, typer.Option(help="Folder that keeps the answers.")] = Path("runs/answers"),
     **reading: Any,
 ) -> None:
-    """Let one or two models answer your questions, and let people judge the answers. A stopped command continues."""
+    """Sample answers to your questions from one or two models, for people to compare. An interrupted run resumes."""
     require("sqlalchemy")
     from preftune.cli.api.compare import names_of, sampled
     from preftune.cli.api.data import dataset
@@ -184,25 +241,38 @@ def generate(
     from preftune.feedback.database import open_database
     from preftune.feedback.tasks import extend, items_of, merged, without_equal
 
-    count = n or (2 if len(model) == 1 and not second else 1)
-    if len(model) * count + second < 2:
+    count = n
+    if not count:
+        count = 2 if len(model) == 1 and not second else 1
+    existing_answers = 1 if second else 0
+    if len(model) * count + existing_answers < 2:
         raise UserError("a pair needs two answers", where="-n", fix="Leave -n out, or give a second --model.")
     if count > 1 and temperature == 0:
-        raise UserError("several answers to a question are all the same at temperature 0", where="--temperature", fix="Give 0.8.")
-    names, given = names_of(model), dataset(questions, prompts=not second, **reading).examples
-    asked = [replace(one, responses=()) for one in given] if second else given
+        raise UserError(
+            "several answers to a question are all the same at temperature 0", where="--temperature", fix="Give 0.8."
+        )
+    names = names_of(model)
+    prompts = dataset(questions, prompts=not second, **reading).examples
+    examples: list[Example] = []
+    if second:
+        examples += prompts
+        prompts = tuple(replace(example, responses=()) for example in prompts)
     engine = open_database(project)
-    side_by_side.write(output, names, asked, finished=False)
+    side_by_side.write(output, names, prompts, finished=False)
     settings = {"n": count, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
     files = [
-        str(sampled(word, short, asked, output / side_by_side.FOLDER, settings, precision))
-        for word, short in zip(model, names, strict=True)
+        str(sampled(location, label, prompts, output / side_by_side.FOLDER, settings, precision))
+        for location, label in zip(model, names, strict=True)
     ]
-    written = [*(given if second else ()), *formats.read(files, on_error="skip").examples]
-    pairs, equal = without_equal(items_of(merged(written), "pair"), "pair")
+    examples += formats.read(files, on_error="skip").examples
+    pairs, equal = without_equal(items_of(merged(examples), "pair"), "pair")
     if not pairs:
-        raise UserError("all answers to the same question are equal, so there is nothing to judge", fix="Raise --temperature.")
+        raise UserError(
+            "all answers to the same question are equal, so there is nothing to judge", fix="Raise --temperature."
+        )
     added = extend(engine, name, "pair", pairs, overlap=overlap)
     left_out = t(", {n} left out, as both answers were equal", equal) if equal else ""
-    line = plural("{n} pair of answers added to {project}", "{n} pairs of answers added to {project}", added.new, project)
+    line = plural(
+        "{n} pair of answers added to {project}", "{n} pairs of answers added to {project}", added.new, project
+    )
     say(line + left_out + t(". Judge them: preftune app"))

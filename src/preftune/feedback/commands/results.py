@@ -1,8 +1,9 @@
-"""`preftune feedback report`, `export` and `backup`: what the judgements say, and all of them as files."""
+"""`preftune feedback report`, `export` and `backup`: annotation statistics, training data export and backups."""
 
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -10,10 +11,14 @@ import typer
 
 from preftune.cli.console import results_console, say
 from preftune.errors import UserError
-from preftune.feedback.commands import PROJECT, Project, require
+from preftune.feedback.commands import PROJECT, Project
+from preftune.feedback.requirements import require
 from preftune.language import listed, plural, t
 
 if TYPE_CHECKING:
+    from rich.console import Console
+
+    from preftune.evaluation.ratings import Ladder
     from preftune.feedback.report import ProjectReport
 
 
@@ -22,117 +27,201 @@ def report(
     task: Annotated[str | None, typer.Option(help="Name of one task; all unless given.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Show who agrees with whom, which model leads, and what is biased."""
+    """Show inter-annotator agreement, the model ranking, and length and position bias."""
     require("sqlalchemy")
     from preftune.feedback.database import open_existing, snapshot
     from preftune.feedback.report import report as report_of
 
-    found = report_of(snapshot(open_existing(project)), task)
+    result = report_of(snapshot(open_existing(project)), task)
     if as_json:
-        say(json.dumps(found.to_json(), indent=2, ensure_ascii=False))
+        say(json.dumps(result.to_json(), indent=2, ensure_ascii=False))
     else:
-        _show(found)
+        _show(result)
 
 
 WIDE = 10
-"""An interval of log-odds that is as wide as this says nothing: 5 log-odds are 99.3%."""
+"""A log-odds interval this wide is uninformative: 5 log-odds are 99.3%."""
 MEANS = {"ratings": "Mean ratings", "steps": "Steps that are right", "marked errors": "Marked errors in an answer"}
-"""What people say in numbers of single answers."""
+"""The table title for each numeric measure of single responses."""
 
 
-def _show(found: ProjectReport) -> None:
+def _show(result: ProjectReport) -> None:
+    console = results_console(markup=False)
+    _print_summary(console, result)
+    for ranking in result.rankings:
+        if ranking.ladder:
+            _print_ladder(console, ranking.ladder)
+    _print_means(console, result)
+    _print_agreements(console, result)
+    _print_disputes(console, result)
+    _print_annotators(console, result)
+    for note in result.notes:
+        console.print(note)
+
+
+def _print_summary(console: Console, result: ProjectReport) -> None:
+    line = plural("{n} judgement", "{n} judgements", result.judgements)
+    unused = listed((t("{n} not counted: {why}", n, t(why)) for why, n in result.unused.items()), "; ")
+    if unused:
+        line += t("; ") + unused
+    console.print(line)
+    for ranking in result.rankings:
+        sentences = [ranking.sentence]
+        if result.groups:
+            sentences.insert(0, f"{ranking.names}:")
+        if ranking.favourite:
+            sentences.append("Others may think differently: ask more people.")
+        console.print(listed(sentences, " "))
+    if result.mostly_by and not result.best:
+        name, share = result.mostly_by
+        console.print(
+            t("{name} made {share:.0%} of the judgements. Let others judge more to know what they think.", name, share)
+        )
+
+
+def _print_ladder(console: Console, ladder: Ladder) -> None:
     from rich.table import Table
 
-    console = results_console(markup=False)
-    unused = listed((t("{n} not counted: {why}", n, t(why)) for why, n in found.unused.items()), "; ")
-    console.print(plural("{n} judgement", "{n} judgements", found.judgements) + (t("; ") + unused if unused else ""))
-    for ranked in found.rankings:
-        doubt = ("Others may think differently: ask more people.",) if ranked.favourite else ()
-        title = (f"{ranked.names}:",) if found.groups else ()
-        console.print(listed((*title, ranked.sentence, *doubt), " "))
-    if found.mostly_by and not found.best:
-        name, share = found.mostly_by
-        console.print(t("{name} made {share:.0%} of the judgements. Let others judge more to know what they think.", name, share))
-    for ladder in (ranked.ladder for ranked in found.rankings if ranked.ladder):
-        table = Table("rank", "model", "rating", "95% interval", "judgements", title="Which model people prefer")
-        for one in ladder.ratings:
-            rank = f"{one.best_rank}" if one.best_rank == one.worst_rank else f"{one.best_rank}-{one.worst_rank}"
-            table.add_row(rank, one.model, f"{one.points:.0f}", t("{low:.0f} to {high:.0f}", one.low, one.high), str(one.judgements))
-        console.print(table)
-        for effect in ladder.effects:
-            known = effect.high - effect.low < WIDE
+    table = Table("rank", "model", "rating", "95% interval", "judgements", title="Which model people prefer")
+    for rating in ladder.ratings:
+        rank = f"{rating.best_rank}"
+        if rating.best_rank != rating.worst_rank:
+            rank += f"-{rating.worst_rank}"
+        interval = t("{low:.0f} to {high:.0f}", rating.low, rating.high)
+        table.add_row(rank, rating.model, f"{rating.points:.0f}", interval, str(rating.judgements))
+    console.print(table)
+    for effect in ladder.effects:
+        name = t(effect.name)
+        if effect.high - effect.low < WIDE:
             console.print(
-                t("{name}: {value:+.2f} log-odds ({low:+.2f} to {high:+.2f})", t(effect.name), effect.value, effect.low, effect.high)
-                if known
-                else t("{name}: too few judgements to say", t(effect.name))
+                t(
+                    "{name}: {value:+.2f} log-odds ({low:+.2f} to {high:+.2f})",
+                    name,
+                    effect.value,
+                    effect.low,
+                    effect.high,
+                )
             )
-    for about, heading in MEANS.items():
-        table = Table("answers", "attribute", "mean", "95% interval", "judgements", title=heading)
-        for mean in found.means:
-            if mean.about == about:
-                interval = t("{low:.2f} to {high:.2f}", mean.low, mean.high) if mean.low == mean.low else "-"
-                table.add_row(mean.model or t("no name"), t(mean.attribute), f"{mean.value:.2f}", interval, str(mean.judgements))
+        else:
+            console.print(t("{name}: too few judgements to say", name))
+
+
+def _format_interval(low: float, high: float) -> str:
+    if math.isnan(low):
+        return "-"
+    return t("{low:.2f} to {high:.2f}", low, high)
+
+
+def _print_means(console: Console, result: ProjectReport) -> None:
+    from rich.table import Table
+
+    for measure, title in MEANS.items():
+        table = Table("answers", "attribute", "mean", "95% interval", "judgements", title=title)
+        for mean in result.means:
+            if mean.about == measure:
+                interval = _format_interval(mean.low, mean.high)
+                table.add_row(
+                    mean.model or t("no name"), t(mean.attribute), f"{mean.value:.2f}", interval, str(mean.judgements)
+                )
         if table.row_count:
             console.print(table)
-    if found.agreements:
-        table = Table("agreement on", "judged twice", "same answer", "Krippendorff's alpha", "95% interval")
-        for agreed in found.agreements:
-            alpha = f"{agreed.alpha:.2f}" if agreed.has_alpha else "-"
-            interval = t("{low:.2f} to {high:.2f}", agreed.low, agreed.high) if agreed.low == agreed.low else "-"
-            about = t("{about}: {attribute}", t(agreed.about), agreed.attribute) if agreed.attribute else t(agreed.about)
-            table.add_row(about, str(agreed.items), f"{agreed.raw:.0%}", alpha, interval)
-        console.print(table)
-    if found.disputes and (total := found.disputes.decided + found.disputes.waiting):
-        apart = plural("People contradict each other on {n} question.", "People contradict each other on {n} questions.", total)
-        decided = plural("{n} of them is decided.", "{n} of them are decided.", found.disputes.decided)
-        console.print(listed((apart, decided) if found.disputes.decided else (apart,), " "))
-    if found.annotators:
-        people = Table("annotator", "judgements", "with others", "reliability", "seconds", "worth a look")
-        for who in found.annotators:
-            seconds = "-" if who.seconds is None else f"{who.seconds:.0f}"
-            same = "-" if who.with_others is None else f"{who.with_others:.0%}"
-            people.add_row(who.name, str(who.judgements), same, f"{who.reliability:.2f}", seconds, listed(map(t, who.flags), "; "))
-        console.print(people)
-    for note in found.notes:
-        console.print(note)
+
+
+def _print_agreements(console: Console, result: ProjectReport) -> None:
+    from rich.table import Table
+
+    if not result.agreements:
+        return
+    table = Table("agreement on", "judged twice", "same answer", "Krippendorff's alpha", "95% interval")
+    for agreement in result.agreements:
+        alpha = f"{agreement.alpha:.2f}" if agreement.has_alpha else "-"
+        measure = t(agreement.about)
+        if agreement.attribute:
+            measure = t("{about}: {attribute}", measure, agreement.attribute)
+        interval = _format_interval(agreement.low, agreement.high)
+        table.add_row(measure, str(agreement.items), f"{agreement.raw:.0%}", alpha, interval)
+    console.print(table)
+
+
+def _print_disputes(console: Console, result: ProjectReport) -> None:
+    if not result.disputes:
+        return
+    decided = result.disputes.decided
+    total = decided + result.disputes.waiting
+    if not total:
+        return
+    sentences = [
+        plural("People contradict each other on {n} question.", "People contradict each other on {n} questions.", total)
+    ]
+    if decided:
+        sentences.append(plural("{n} of them is decided.", "{n} of them are decided.", decided))
+    console.print(listed(sentences, " "))
+
+
+def _print_annotators(console: Console, result: ProjectReport) -> None:
+    from rich.table import Table
+
+    if not result.annotators:
+        return
+    table = Table("annotator", "judgements", "with others", "reliability", "seconds", "worth a look")
+    for annotator in result.annotators:
+        seconds = "-" if annotator.seconds is None else f"{annotator.seconds:.0f}"
+        with_others = "-" if annotator.with_others is None else f"{annotator.with_others:.0%}"
+        flags = listed(map(t, annotator.flags), "; ")
+        table.add_row(
+            annotator.name, str(annotator.judgements), with_others, f"{annotator.reliability:.2f}", seconds, flags
+        )
+    console.print(table)
 
 
 def export(
     output: Annotated[
         Path,
-        typer.Argument(help="File to write: .jsonl or .json for training, .xlsx or .csv for single judgements.", show_default=False),
+        typer.Argument(
+            help="File to write: .jsonl or .json for training, .xlsx or .csv for individual annotations.",
+            show_default=False,
+        ),
     ],
     project: Project = PROJECT,
     task: Annotated[str | None, typer.Option(help="Name of one task; all unless given.")] = None,
     aggregate: Annotated[
-        str, typer.Option(help="How votes become one preference: soft, majority, weighted (by reliability) or adjudicated.")
+        str,
+        typer.Option(help="How votes become one preference: soft, majority, weighted (by reliability) or adjudicated."),
     ] = "soft",
     to: Annotated[str, typer.Option(help="Format: preftune, trl, paddlenlp and others.")] = "preftune",
     own_answers: Annotated[
-        bool, typer.Option("--own-answers", help="Also learn from votes on the answers of a model that was trained on this project.")
+        bool,
+        typer.Option(
+            "--own-answers", help="Also learn from votes on the answers of a model that was trained on this project."
+        ),
     ] = False,
     newest_guideline: Annotated[
-        bool, typer.Option("--newest-guideline", help="Leave out what people judged before the guideline changed.")
+        bool, typer.Option("--newest-guideline", help="Exclude annotations made before the guideline last changed.")
     ] = False,
 ) -> None:
-    """Write the judgements as training records, or as a table for spreadsheets."""
-    require("sqlalchemy", *(["xlsxwriter"] if output.suffix.lower() == ".xlsx" else []))
+    """Export the annotations as training records, or as a spreadsheet."""
+    packages = ["sqlalchemy"]
+    if output.suffix.lower() == ".xlsx":
+        packages.append("xlsxwriter")
+    require(*packages)
     from preftune.data import formats
     from preftune.feedback import pictures
     from preftune.feedback.database import open_existing, snapshot
     from preftune.feedback.export import aggregate_of, records_of, write_judgements
 
-    way = aggregate_of(aggregate, "--aggregate")
+    aggregation = aggregate_of(aggregate, "--aggregate")
     engine = open_existing(project)
     if output.suffix.lower() in (".csv", ".xlsx"):
-        if (way, to, own_answers) != ("soft", "preftune", False):
+        if (aggregation, to, own_answers) != ("soft", "preftune", False):
             say(t("A table has every judgement as it is: --aggregate, --to and --own-answers change nothing in it."))
         count = write_judgements(engine, str(output), task or "", newest_guideline)
         say(plural("{n} judgement in {output}", "{n} judgements in {output}", count, output))
         return
-    records, unused = records_of(snapshot(engine), task, way, own_answers, newest_guideline)
+    records, unused = records_of(snapshot(engine), task, aggregation, own_answers, newest_guideline)
     if not records:
-        raise UserError("there is nothing to export yet", where=project, fix="Judge some questions first: preftune app.")
+        raise UserError(
+            "there is nothing to export yet", where=project, fix="Judge some questions first: preftune app."
+        )
     written = formats.write(records, output, to)
     pictures.write(engine, records, output.parent)
     say(plural("{n} record in {output}", "{n} records in {output}", len(records), output))
@@ -143,10 +232,12 @@ def export(
 
 
 def backup(
-    output: Annotated[Path, typer.Argument(metavar="FILE", help="File to write, such as feedback-monday.sqlite.", show_default=False)],
+    output: Annotated[
+        Path, typer.Argument(metavar="FILE", help="File to write, such as feedback-monday.sqlite.", show_default=False)
+    ],
     project: Project = PROJECT,
 ) -> None:
-    """Copy the whole project to a file, also while people judge. To restore it, open it: preftune app FILE."""
+    """Back up the whole project to a file, even while it is in use. To restore it, open it: preftune app FILE."""
     require("sqlalchemy")
     from preftune.feedback.database import open_existing
     from preftune.feedback.known import back_up

@@ -1,4 +1,4 @@
-"""`preftune runs`: trainings and other long jobs, also those that the web app started."""
+"""`preftune runs`: list, stop and resume training runs and other long jobs, including those started in the web app."""
 
 from __future__ import annotations
 
@@ -15,38 +15,43 @@ from preftune.language import t
 
 app = Commands(
     no_args_is_help=True,
-    help="List trainings and other long jobs, also those that the web app started; stop or continue one.",
+    help="List, stop or resume training runs and other long jobs, including those started in the web app.",
     epilog=examples("preftune runs list", "preftune runs stop model-1", "preftune runs continue model-1"),
 )
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the run, as `preftune runs list` shows it.", show_default=False)]
+Name = Annotated[
+    str, typer.Argument(metavar="NAME", help="Name of the run, as `preftune runs list` shows it.", show_default=False)
+]
 Folder = Annotated[Path, typer.Option("--runs", help="Folder of the runs.")]
 
 
 @app.command("list")
 def show(runs: Folder = Path("runs")) -> None:
-    """List all runs, the one that changed last first."""
-    found = listing.entries(runs)
-    if not found:
+    """List all runs, most recently active first."""
+    entries = listing.entries(runs)
+    if not entries:
         return say(t("There are no runs in {runs}.", runs))
     table = Table("name", "state", "started", "progress")
-    for one in found:
-        progress = one.job.progress if one.job else None
-        step = t("step {step}", one.newest["step"]) if one.newest else ""
-        step = t("{what} {done}/{all}", t(progress.what), progress.done, progress.total) if progress else step
-        table.add_row(one.name, t(one.state), one.when, one.error or step)
+    for entry in entries:
+        progress = entry.job.progress if entry.job else None
+        step = ""
+        if progress:
+            step = t("{what} {done}/{all}", t(progress.what), progress.done, progress.total)
+        elif entry.newest:
+            step = t("step {step}", entry.newest["step"])
+        table.add_row(entry.name, t(entry.state), entry.when, entry.error or step)
     results_console(highlight=False, markup=False).print(table)
 
 
 @app.command()
 def stop(name: Name, runs: Folder = Path("runs")) -> None:
-    """Ask a run to save and end, as Ctrl-C does. The second time it ends at once."""
+    """Ask a run to save and stop, as Ctrl-C does. A second request ends it immediately."""
     listing.stop(listing.entry(runs, name))
     say(t("{name} saves and ends.", name))
 
 
 @app.command("continue")
 def go_on(name: Name, runs: Folder = Path("runs")) -> None:
-    """Continue a job that was stopped, failed or crashed, in the background."""
+    """Resume a stopped, failed or crashed job in the background."""
     listing.go_on(listing.entry(runs, name))
     say(t("{name} goes on.", name))

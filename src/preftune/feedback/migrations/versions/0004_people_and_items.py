@@ -1,4 +1,4 @@
-"""Comments, open links and tokens; who does which task; tasks and items that were removed."""
+"""Add comments, join links, API tokens, per-person tasks, and soft deletion of tasks and items."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -15,7 +15,7 @@ COLUMNS = {
 
 
 def upgrade() -> None:
-    """Add columns and tables; what is there stays as it is."""
+    """Add the columns and tables. Existing data is unchanged."""
     for table, columns in COLUMNS.items():
         for name, kind in columns:
             op.add_column(table, sa.Column(name, kind, nullable=True))
@@ -58,7 +58,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Remove them."""
+    """Drop the columns and tables."""
     for table in ("tokens", "links", "person_tasks"):
         op.drop_table(table)
     for table, columns in COLUMNS.items():

@@ -1,4 +1,4 @@
-"""Indexes by which the next item is found at once, and who judges a task although they did not pass its test items."""
+"""Add partial indexes for finding the next item, and the table of annotators admitted despite failed gold items."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -25,7 +25,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Remove them."""
+    """Drop the indexes and the table."""
     op.drop_table("admitted")
     op.drop_index("ix_items_gold", "items")
     op.drop_index("ix_items_waiting", "items")
