@@ -11,7 +11,9 @@ from typing import Any, Literal
 
 Role = Literal["system", "user", "assistant", "tool"]
 FACTS = "facts"
-"""Key in the `extra` of a system turn with retrieved context: the system text `before` it, and the `sources`."""
+"""Key in the `extra` of a system turn with retrieved context: the text `before` it, its `sources` and `passages`."""
+PASSAGES = "passages"
+"""Key of the passages' texts in that entry. Records stored by earlier releases lack it, so no id may depend on it."""
 
 
 @dataclass(frozen=True, slots=True)

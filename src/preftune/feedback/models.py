@@ -13,7 +13,7 @@ import numpy as np
 from sqlalchemy import Engine, func, select, update
 
 from preftune.data.annotators import raw_agreement
-from preftune.data.formats.identity import prompt_key
+from preftune.data.formats.identity import omit_passages, prompt_key
 from preftune.data.records import FACTS, Example, Message
 from preftune.errors import UserError
 from preftune.evaluation.ratings import Ladder, ModelComparison, bradley_terry, holds_for_others, mean_scores
@@ -237,7 +237,7 @@ def questions(judgements: Sequence[Judgement]) -> dict[int, Hashable]:
         if isinstance(item.prompt, str):
             prompts[item_id] = item.prompt
         else:
-            prompts[item_id] = json.dumps(item.prompt, sort_keys=True)
+            prompts[item_id] = json.dumps(list(map(omit_passages, item.prompt)), sort_keys=True)
     if len(set(prompts.values())) <= 1:
         return {item_id: item_id for item_id in prompts}
     return {item_id: prompt or item_id for item_id, prompt in prompts.items()}

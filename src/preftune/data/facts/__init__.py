@@ -1,7 +1,7 @@
 """Retrieval-augmented generation (RAG): the passages that match a question are put into the system turn.
 
-Training, evaluation and serving all get their context here. The turn records its sources and its original text, so a
-prompt keeps its identity when the documents change.
+Training, evaluation and serving all get their context here. The turn records its passages and their sources as data,
+and its original text, so that a prompt keeps its identity when the documents change.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from preftune.data.facts.search import Index
 from preftune.data.formats.files import BUNDLED, bundled
 from preftune.data.formats.identity import record_id, without_facts
 from preftune.data.formats.turns import as_turns
-from preftune.data.records import FACTS, Example, Message
+from preftune.data.records import FACTS, PASSAGES, Example, Message
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.text import is_chinese, length, read_text
@@ -46,6 +46,19 @@ _TOLD = {
 The fallback reply comes first. If it follows the passages, small models give it even when these hold the answer.
 """
 _NOTHING = {False: 'You know nothing about this. Say: "{not_known}"', True: "你没有这方面的资料。请说：“{not_known}”"}
+_LEGACY_DELIMITERS = (
+    ('"\n\nThese are the facts:\n\n', "\n\nAnswer the question with them, briefly and in its language."),
+    ("”\n\n以下是资料：\n\n", "\n\n请根据这些资料简短地回答问题。"),
+)
+"""The text around the passages in records that do not store them as data. Do not update it with the templates."""
+
+
+class ContextTurn(dict[str, Any]):
+    """A system turn as JSON for a model. Its retrieval data is an attribute, so that it is never sent along."""
+
+    def __init__(self, message: Message) -> None:
+        super().__init__(role=message.role, content=message.content)
+        self.message = message
 
 
 @dataclass
@@ -124,7 +137,7 @@ class Facts:
         if before:
             content = f"{before}\n\n{content}"
         sources = list(dict.fromkeys(passage.source for passage in found))
-        return Message("system", content, {FACTS: {"before": before, "sources": sources}})
+        return Message("system", content, {FACTS: {"before": before, "sources": sources, PASSAGES: texts}})
 
     def tell(self, turns: Sequence[Message], found: Sequence[Passage] | None = None) -> tuple[Message, ...]:
         """Add context for the last question, replacing any earlier context. `found` overrides the retrieval."""
@@ -142,7 +155,7 @@ class Facts:
     def tell_plain(self, turns: Sequence[Mapping[str, Any]]) -> tuple[list[dict[str, Any]], list[str]]:
         """Add context to turns given as JSON, and also return the names of the source documents."""
         first, *rest = self.tell([Message(turn["role"], turn["content"], {**turn}) for turn in turns])
-        return [{"role": first.role, "content": first.content}, *(dict(turn.extra) for turn in rest)], sources(first)
+        return [ContextTurn(first), *(dict(turn.extra) for turn in rest)], sources(first)
 
     def whole(self) -> str:
         """Return a system prompt with all passages, for programs that do no retrieval."""
@@ -176,11 +189,22 @@ def sources(turn: Message) -> list[str]:
 
 def passages_in(turn: Message) -> list[str]:
     """Return the texts of the retrieved passages in a system turn."""
-    for template in _TOLD.values():
-        start, end = template.partition("{not_known}")[2].split("{facts}")
+    context = turn.extra.get(FACTS)
+    if isinstance(context, Mapping) and PASSAGES in context:
+        return list(context[PASSAGES])
+    # Records stored by earlier releases have the passages only in the text.
+    for start, end in _LEGACY_DELIMITERS:
         if start in turn.content and end in turn.content:
             return turn.content.partition(start)[2].rpartition(end)[0].split("\n\n")
     return []
+
+
+def message_with_context(turn: Mapping[str, Any]) -> Message:
+    """Convert a JSON turn, stored or prepared for a model, to a `Message` that keeps its retrieval data."""
+    if isinstance(turn, ContextTurn):
+        return turn.message
+    extra = {FACTS: turn[FACTS]} if FACTS in turn else {}
+    return Message(turn["role"], turn["content"], extra)
 
 
 @cache

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from preftune.data.records import FACTS, Example, Message
+from preftune.data.records import FACTS, PASSAGES, Example, Message
 from preftune.errors import UserError
 from preftune.language import plural, t
 
@@ -38,8 +38,16 @@ def canonical(example: Example) -> Any:
     """Return the prompt of a record and its tools as JSON data."""
     prompt: Any = example.prompt
     if not isinstance(prompt, str):
-        prompt = [_with_extra([turn.role, turn.content], turn.extra) for turn in prompt]
+        prompt = [_with_extra([turn.role, turn.content], omit_passages(turn.extra)) for turn in prompt]
     return [prompt, list(example.tools)] if example.tools else prompt
+
+
+def omit_passages(fields: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a turn's fields without the retrieved passages, which only repeat its text and must change no id."""
+    context = fields.get(FACTS)
+    if not isinstance(context, Mapping) or PASSAGES not in context:
+        return fields
+    return {**fields, FACTS: {name: value for name, value in context.items() if name != PASSAGES}}
 
 
 def _with_extra(texts: list[str], extra: Mapping[str, Any]) -> list[Any]:

@@ -16,8 +16,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 import numpy as np
 
 from preftune.config.judge import EndpointConfig
-from preftune.data.facts import Facts
-from preftune.data.records import Message
+from preftune.data.facts import Facts, message_with_context
 from preftune.errors import UserError
 from preftune.judges.backed import backed
 from preftune.judges.client import ChatClient, address
@@ -101,7 +100,7 @@ def checked(facts: Facts, turns: Turns, replies: Iterator[AnyReply]) -> Iterator
 
 def sent(facts: Facts, turns: Turns, answer: str) -> str:
     """Return the text that users receive for `answer`, after the groundedness check."""
-    return backed(facts, [Message(turn["role"], turn["content"]) for turn in turns], answer)
+    return backed(facts, [message_with_context(turn) for turn in turns], answer)
 
 
 def reply(speaker: Speaker, turns: Turns, temperature: float = TEMPERATURE) -> Reply:

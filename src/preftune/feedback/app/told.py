@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from preftune.data.facts import passages_in
-from preftune.data.records import FACTS, Message
+from preftune.data.facts import message_with_context, passages_in
+from preftune.data.records import FACTS
 from preftune.text import FUNCTION_WORDS, length
 
 LONG = 90
@@ -37,7 +37,7 @@ def told(prompt: Any) -> Told | None:
         return None
     for turn in prompt:
         if FACTS in turn:
-            return Told(passages_in(Message("system", turn["content"])), turn[FACTS]["sources"])
+            return Told(passages_in(message_with_context(turn)), turn[FACTS]["sources"])
     return None
 
 
