@@ -74,8 +74,8 @@ def first_question(example: Example) -> Question:
 def find_questions(examples: Sequence[Example]) -> list[Question]:
     """Return the question of each record: its `first_question`, unless that is a common opening.
 
-    Records with a common opening, such as one instruction before every conversation, are grouped by their next user turn
-    instead, or by the whole prompt if there is none. The result does not depend on the order of the records.
+    Records with a common opening, such as one instruction before every conversation, are grouped by their next user
+    turn instead, or by the whole prompt if there is none. The result does not depend on the order of the records.
     """
     questions = [first_question(example) for example in examples]
     for index, question in _skip_common_openings(examples, dict(enumerate(questions)), depth=1).items():
@@ -83,7 +83,9 @@ def find_questions(examples: Sequence[Example]) -> list[Question]:
     return questions
 
 
-def _skip_common_openings(examples: Sequence[Example], questions: dict[int, Question], depth: int) -> dict[int, Question]:
+def _skip_common_openings(
+    examples: Sequence[Example], questions: dict[int, Question], depth: int
+) -> dict[int, Question]:
     """Return later questions, by record index, for those `questions` that are common openings."""
     groups = defaultdict[str, list[int]](list)
     for index, question in questions.items():
@@ -113,7 +115,10 @@ def _candidate_questions(example: Example, skip: int = 0) -> Iterator[Question]:
         if not skip:
             yield Question(record_id(example), "")
         return
-    turns = (Message("user", example.prompt),) if isinstance(example.prompt, str) else without_facts(example.prompt)
+    if isinstance(example.prompt, str):
+        turns: tuple[Message, ...] = (Message("user", example.prompt),)
+    else:
+        turns = without_facts(example.prompt)
     user_turns = [turn for turn in turns if turn.role == "user"]
     start = 0
     while start < len(user_turns) - 1 and _is_greeting(user_turns[start]):
@@ -128,7 +133,7 @@ def _candidate_questions(example: Example, skip: int = 0) -> Iterator[Question]:
 
 
 def _is_greeting(turn: Message) -> bool:
-    """Whether a turn is too short to be a question, like "Hi there!" or "你好". Needs no word list and no other records."""
+    """Return whether a turn is too short to be a question, like "Hi there!" or "你好". Needs no word list."""
     if length(fold_text(turn.content).translate(_IGNORED)) > GREETING_WORDS or images_in([turn]):
         return False
     letters = normalize_text(turn.content)

@@ -22,7 +22,8 @@ from preftune.errors import UserError
 from preftune.judges.sandbox.modules import find_packages
 from preftune.language import t
 
-SECONDS, MEGABYTES = 5, 512
+SECONDS = 5
+MEGABYTES = 512
 """CPU time and memory of a program that `run` starts."""
 MAX_SHOWN_CHARACTERS = 8000
 _WALL_TIME_FACTOR = 4
@@ -133,15 +134,21 @@ class _Child:
         received = b""
         with selectors.DefaultSelector() as selector:
             selector.register(self._status, selectors.EVENT_READ)
-            while len(received) < _MAX_STATUS_BYTES and (remaining := deadline - time.monotonic()) > 0:
-                if not selector.select(remaining) or not (chunk := self._status.read(4096)):
+            while len(received) < _MAX_STATUS_BYTES:
+                remaining = deadline - time.monotonic()
+                if remaining <= 0 or not selector.select(remaining):
+                    break
+                chunk = self._status.read(4096)
+                if not chunk:
                     break
                 received += chunk
         return received
 
 
 @contextmanager
-def _start_child(server: _Server, job: dict[str, Any], source: IO[bytes], sink: IO[bytes], seconds: int) -> Iterator[_Child]:
+def _start_child(
+    server: _Server, job: dict[str, Any], source: IO[bytes], sink: IO[bytes], seconds: int
+) -> Iterator[_Child]:
     """Run `job` with `source` and `sink` as its standard input and output, and stop it at the end of the block."""
     status_reader, status_writer = _open_pipe()
     with status_reader:

@@ -22,12 +22,9 @@ from preftune.judges.sandbox.proxies import OPERATIONS, SPECIAL_METHODS, ProxyCl
 from preftune.judges.sandbox.values import PLAIN_TYPES, Transfer, find_plain_base, to_plain
 
 _OPERATIONS = {**OPERATIONS, "plain": to_plain}
-_SHARED_EXCEPTIONS = [
-    value
-    for module in (builtins, dataclasses, decimal, json, queue, re, statistics)
-    for value in vars(module).values()
-    if isinstance(value, type) and issubclass(value, BaseException)
-]
+_EXCEPTION_MODULES = (builtins, dataclasses, decimal, json, queue, re, statistics)
+_MEMBERS = [value for module in _EXCEPTION_MODULES for value in vars(module).values()]
+_SHARED_EXCEPTIONS = [value for value in _MEMBERS if isinstance(value, type) and issubclass(value, BaseException)]
 _SHARED_CLASSES = [object, *PLAIN_TYPES.values(), *_SHARED_EXCEPTIONS]
 """Classes that cross by their index. Both processes are forks of one server, so they have the same list."""
 _SHARED_INDEX = {id(kind): index for index, kind in enumerate(_SHARED_CLASSES)}
@@ -42,7 +39,9 @@ class Connection:
     was printed here since the last message; the other side prints it, so that tests can capture it.
     """
 
-    def __init__(self, *, permits: Callable[[str, list[Any]], bool] | None = None, take_output: Callable[[], str] = str):
+    def __init__(
+        self, *, permits: Callable[[str, list[Any]], bool] | None = None, take_output: Callable[[], str] = str
+    ):
         self._permits = permits
         self._take_output = take_output
         self._reader = open(0, "rb", closefd=False)  # noqa: SIM115
@@ -117,7 +116,7 @@ class Connection:
         if not isinstance(value, type):
             kind = transfer.encode(type(value))
             return ["object", self._export(value), kind]
-        methods = [name for name in SPECIAL_METHODS if any(vars(base).get(name) for base in value.__mro__)]
+        methods = [name for name in SPECIAL_METHODS if _defines_method(value, name)]
         description = transfer.encode_all([value.__name__, value.__bases__, methods, find_plain_base(value)])
         return ["class", self._export(value), description]
 
@@ -141,7 +140,8 @@ class Connection:
         raise ValueError("unknown tag")
 
     def _create_class(self, name: str, bases: list[type], methods: list[str], plain_base: type | None) -> type:
-        if exception_bases := tuple(base for base in bases if issubclass(base, BaseException)):
+        exception_bases = tuple(base for base in bases if issubclass(base, BaseException))
+        if exception_bases:
             return type(name, exception_bases, {"__str__": lambda error: vars(error).get(_MESSAGE, "")})
         if plain_base is not None and plain_base not in PLAIN_TYPES.values():
             raise TypeError("not a plain type")
@@ -160,6 +160,10 @@ class Connection:
         return stand_in
 
 
+def _defines_method(kind: type, name: str) -> bool:
+    return any(vars(base).get(name) for base in kind.__mro__)
+
+
 @contextlib.contextmanager
 def _exit_on_error() -> Iterator[None]:
     """End this process if the other one ends or breaks the protocol: a test could mistake an exception for success."""
@@ -169,7 +173,9 @@ def _exit_on_error() -> Iterator[None]:
         os._exit(1)
 
 
-def _create_exception(kind: type[BaseException], arguments: Any, attributes: dict[str, Any], message: str) -> BaseException:
+def _create_exception(
+    kind: type[BaseException], arguments: Any, attributes: dict[str, Any], message: str
+) -> BaseException:
     if not issubclass(kind, BaseException):
         raise TypeError("not an exception")
     error = kind.__new__(kind, *arguments)
