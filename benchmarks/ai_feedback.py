@@ -119,7 +119,10 @@ class Study(SeededStudy):
         model = writer(seed)
         revisions = self.revised(place, model, seed)
         rounds = [measured(one) for one in revisions]
-        print(f"seed {seed}: forbidden words and coverage by round {np.mean(rounds, axis=0).round(3).tolist()}", flush=True)
+        print(
+            f"seed {seed}: forbidden words and coverage by round {np.mean(rounds, axis=0).round(3).tolist()}",
+            flush=True,
+        )
         sets = [{name: self.labelled(place, model, name, 100 * seed + n) for name in ARMS} for n in range(SETS)]
         return {"example": example(revisions), "rounds": rounds, "sets": sets}
 
@@ -130,7 +133,9 @@ class Study(SeededStudy):
             asked = lambda chance: {"prompt": critiques.pair(chance)["prompt"]}
             prompts = critiques.write_rows(place / "prompts.jsonl", asked, PROMPTS, seed)
             words = [prompts, "--model", model, "--principles", place / "principles.yml", "--rounds", ROUNDS]
-            command(["revise", *words, "--max-new-tokens", 20, "--precision", "fp32", "--seed", seed, "--output", output])
+            command(
+                ["revise", *words, "--max-new-tokens", 20, "--precision", "fp32", "--seed", seed, "--output", output]
+            )
         return [json.loads(line) for line in output.read_text().splitlines()]
 
     def labelled(self, place: Path, start: Path, name: str, seed: int) -> dict[str, Any]:
@@ -143,7 +148,17 @@ class Study(SeededStudy):
                 output.with_name(f"{output.name}.partial").unlink(missing_ok=True)  # the judge had another port then
                 pairs = critiques.write_rows(place / f"pairs-{seed}.jsonl", pair, 2 * PAIRS, seed)
                 with judge() as address:
-                    words = [pairs, "--model", address, "--principles", place / "principles.yml", "--limit", count, "--seed", seed]
+                    words = [
+                        pairs,
+                        "--model",
+                        address,
+                        "--principles",
+                        place / "principles.yml",
+                        "--limit",
+                        count,
+                        "--seed",
+                        seed,
+                    ]
                     command(["label", *words, *["--one-order"] * (not both), "--output", output])
             model = train("reward", place / f"reward-{stem}", {**JUDGING, "model": start, "data": output, "seed": seed})
             test, right = critiques.write_rows(place / f"test-{seed}.jsonl", pair, TEST, seed), []

@@ -26,7 +26,7 @@ from benchmarks.ai_feedback import (
     rounds,
     trend,
     verdict,
-)  # fmt: skip
+)
 from benchmarks.intervals import over_seeds
 from benchmarks.study_page import MET, fill, percent, points, svg, wrapped
 from preftune.evaluation.reports.charts import INK, SERIES, STYLE
@@ -102,7 +102,10 @@ def _rounds_table(found: Results) -> str:
 
 def _example(record: Mapping[str, Any]) -> str:
     """A prompt of the first seed, round by round."""
-    lines = [f"The first prompt at which a critique finds a forbidden word and the revisions have fewer, *{record['prompt']}*:", ""]
+    lines = [
+        f"The first prompt at which a critique finds a forbidden word and the revisions have fewer, *{record['prompt']}*:",
+        "",
+    ]
     for response in sorted(record["responses"], key=lambda one: one["meta"]["round"]):
         meta = response["meta"]
         critique = f" (asked about {meta['principle']}, the model said: {meta['critique']})" if meta["round"] else ""
@@ -128,9 +131,20 @@ def figure(found: Results) -> str:
         drawing = Figure(figsize=(10, 3.3), layout="constrained")
         words, facts, models = drawing.subplots(1, 3, width_ratios=(3, 3, 4))
         ticks = ["first\nadvert", *map(str, range(1, ROUNDS + 1))]
-        for axes, measure, title in ((words, 0, "Forbidden words per advert"), (facts, 1, "Facts that the advert says")):
+        for axes, measure, title in (
+            (words, 0, "Forbidden words per advert"),
+            (facts, 1, "Facts that the advert says"),
+        ):
             values = np.array(by_round(found, measure))
-            axes.errorbar(range(ROUNDS + 1), values[:, 0], _reach(values), color=SERIES[measure], marker="o", markersize=4, elinewidth=1)
+            axes.errorbar(
+                range(ROUNDS + 1),
+                values[:, 0],
+                _reach(values),
+                color=SERIES[measure],
+                marker="o",
+                markersize=4,
+                elinewidth=1,
+            )
             axes.set_xticks(range(ROUNDS + 1), ticks)
             axes.set_xlabel("revision")
             axes.set_ylim(0, None if not measure else 1.05)

@@ -28,13 +28,24 @@ def seconds(place: Path, *more: str) -> tuple[float, float]:
         Served(fake, place / "model")
         fake.delay = WAIT
         settings = {
-            "rollout.engine": "vllm", "rollout.vllm.urls": fake.url, "rollout.prompts": 4, "prompts_per_step": 4, "rollout.n": 4,
-            "rollout.max_new_tokens": 3, "max_length": 64, "method.passes": STEPS, "save_every": "null", "show_responses": 0, "threads": 1,
-        }  # fmt: skip
+            "rollout.engine": "vllm",
+            "rollout.vllm.urls": fake.url,
+            "rollout.prompts": 4,
+            "prompts_per_step": 4,
+            "rollout.n": 4,
+            "rollout.max_new_tokens": 3,
+            "max_length": 64,
+            "method.passes": STEPS,
+            "save_every": "null",
+            "show_responses": 0,
+            "threads": 1,
+        }
         output = Path(tempfile.mkdtemp(dir=place))
         assert runs.train(prompted.words(place, output, "grpo", settings, more)) == 0
     rows = [row for row in read_metrics(output / "metrics.jsonl") if row["kind"] == "train"][STEPS:]
-    return sum(row["seconds"] for row in rows) / (ROLLOUTS - 1), sum(row.get("seconds_sampling", 0) for row in rows) / (ROLLOUTS - 1)
+    return sum(row["seconds"] for row in rows) / (ROLLOUTS - 1), sum(row.get("seconds_sampling", 0) for row in rows) / (
+        ROLLOUTS - 1
+    )
 
 
 def main() -> None:

@@ -25,7 +25,10 @@ from preftune.runs.durable import replace_file
 
 # --- success criteria: report any later change on the study's page ------------------------------------------------------
 
-CRITERION = "more good answers after learning from comments alone", "more after comments and preferences than after preferences alone"
+CRITERION = (
+    "more good answers after learning from comments alone",
+    "more after comments and preferences than after preferences alone",
+)
 """Each holds where the whole 95% interval of the difference is above 0."""
 
 SEEDS = (1, 2, 3)
@@ -62,7 +65,14 @@ class Study(SeededStudy):
         if arm == "preferences":
             return train("dpo", place / arm, {**DPO, **shared, "model": start, "data": place / "pairs.jsonl"})
         model = start if arm == "comments" else place / "preferences/final"
-        settings = {**SETTINGS, **ROLLOUT, **shared, "model": model, "data": place / "comments.jsonl", "teacher.sees": "[comment]"}
+        settings = {
+            **SETTINGS,
+            **ROLLOUT,
+            **shared,
+            "model": model,
+            "data": place / "comments.jsonl",
+            "teacher.sees": "[comment]",
+        }
         return train("distill", place / arm, settings)
 
 
@@ -73,7 +83,10 @@ def columns(found: Results) -> list[Floats]:
 
 def gains(found: Results) -> list[tuple[float, float, float]]:
     """What each part of the criterion asks for."""
-    return [bootstrap(found, columns(found), lambda means, a=a, b=b: means[..., a] - means[..., b]) for a, b in ((1, 0), (3, 2))]
+    return [
+        bootstrap(found, columns(found), lambda means, a=a, b=b: means[..., a] - means[..., b])
+        for a, b in ((1, 0), (3, 2))
+    ]
 
 
 def verdict(found: Results) -> dict[str, bool]:

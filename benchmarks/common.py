@@ -74,7 +74,11 @@ def under(allocators: str) -> list[bool]:
     """Whether mimalloc is preloaded, for each word of `mimalloc,system`; False alone where there is no choice."""
     if odd := set(allocators.split(",")) - {"mimalloc", "system"}:
         raise SystemExit(f"--allocators {allocators}: {odd.pop()} is none of mimalloc, system")
-    return [False] if allocator() is None or torch.cuda.is_available() else [one == "mimalloc" for one in allocators.split(",")]
+    return (
+        [False]
+        if allocator() is None or torch.cuda.is_available()
+        else [one == "mimalloc" for one in allocators.split(",")]
+    )
 
 
 def beside(side: str, mine: str, known: Sequence[str]) -> dict[str, str]:
@@ -111,9 +115,15 @@ def with_optimizer(learner: Learner, steps: int) -> Learner:
     return learner
 
 
-def our_learner(method: Method, model: Path, *, precision: str, budget: int, steps: int, checkpointing: bool = False) -> Learner:
+def our_learner(
+    method: Method, model: Path, *, precision: str, budget: int, steps: int, checkpointing: bool = False
+) -> Learner:
     """The learner of `preftune train`, full fine-tuning with the method's default settings, and a live reference where it needs one."""
-    config, compute, world = configured(method, model=str(model), gradient_checkpointing=checkpointing), DTYPES[precision], Processes.join()
+    config, compute, world = (
+        configured(method, model=str(model), gradient_checkpointing=checkpointing),
+        DTYPES[precision],
+        Processes.join(),
+    )
     torch.manual_seed(0)
     trained = open_model(method.loss, config, load.locate(config.model), compute, world.device)
     learner = Learner(method.loss, config.method, trained, world, budget)

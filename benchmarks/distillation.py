@@ -43,10 +43,21 @@ HELD_OUT, SHOWN = 24, 64
 """Questions for the test and for training."""
 LONGEST = 40
 """Tokens of an answer to a held-out question. One that is longer does not end, and is not good."""
-SETTINGS: Mapping[str, Any] = {"lora": "{}", "lr": 1e-3, "schedule": "constant", "warmup": 0, "prompts_per_step": 8, "epochs": 99}
+SETTINGS: Mapping[str, Any] = {
+    "lora": "{}",
+    "lr": 1e-3,
+    "schedule": "constant",
+    "warmup": 0,
+    "prompts_per_step": 8,
+    "epochs": 99,
+}
 ROLLOUT: Mapping[str, Any] = {
-    "rollout.max_new_tokens": 32, "rollout.top_p": 0.9, "watch_reference": False, "keep_responses": "null", "max_length": 256,
-}  # fmt: skip
+    "rollout.max_new_tokens": 32,
+    "rollout.top_p": 0.9,
+    "watch_reference": False,
+    "keep_responses": "null",
+    "max_length": 256,
+}
 STEPS = SHOWN // SETTINGS["prompts_per_step"]
 GUIDELINE = (ROOT / "recipes/guideline.md").read_text(encoding="utf-8")
 TEACHERS = {"guideline": "the same model with a guideline", "trained": "the same model after SFT on friendly answers"}
@@ -75,11 +86,16 @@ class Study(SeededStudy):
                 result = {"before": good(start, held_out), "comment": good(start, held_out, comment=COMMENT)}
             else:
                 result = self.taught(seed, name, start, rest[:SHOWN], held_out)
-            print(f"seed {seed}, {name}: {', '.join(f'{one} {np.mean(values):.2f}' for one, values in result.items())}", flush=True)
+            print(
+                f"seed {seed}, {name}: {', '.join(f'{one} {np.mean(values):.2f}' for one, values in result.items())}",
+                flush=True,
+            )
             replace_file(file, json.dumps(result).encode())
         return dict(json.loads(file.read_text()))
 
-    def taught(self, seed: int, name: str, start: Path, shown: Sequence[Example], held_out: Sequence[Example]) -> dict[str, Any]:
+    def taught(
+        self, seed: int, name: str, start: Path, shown: Sequence[Example], held_out: Sequence[Example]
+    ) -> dict[str, Any]:
         """A teacher, its student, and a model that learned its answers by SFT from as many tokens."""
         place = self.place(seed) / name
         place.mkdir(exist_ok=True)
@@ -91,23 +107,41 @@ class Study(SeededStudy):
             teacher, guideline = train("sft", place / "teacher", {**shared, "max_steps": STEPS}), ""
             told = {"teacher.model": teacher}
         (place / "questions.jsonl").write_text("".join(json.dumps({"prompt": one.prompt}) + "\n" for one in shown))
-        student = train("distill", place / "student", {**shared, **ROLLOUT, **told, "data": place / "questions.jsonl", "max_steps": STEPS})
+        student = train(
+            "distill",
+            place / "student",
+            {**shared, **ROLLOUT, **told, "data": place / "questions.jsonl", "max_steps": STEPS},
+        )
         rows = [row for row in read_metrics(student.parent / METRICS_FILE) if row["kind"] == "train"]
         tokens = sum(row["response_tokens"] for row in rows) * SETTINGS["prompts_per_step"]
         answers, each = self.answers(place / "answers.jsonl", teacher, shown, guideline, seed)
         steps = max(1, round(STEPS * tokens / each))
         imitator = train("sft", place / "imitator", {**shared, "data": answers, "max_steps": steps})
-        arms = {"teacher": good(teacher, held_out, guideline), "distill": good(student, held_out), "sft": good(imitator, held_out)}
+        arms = {
+            "teacher": good(teacher, held_out, guideline),
+            "distill": good(student, held_out),
+            "sft": good(imitator, held_out),
+        }
         return {**arms, "tokens": [tokens, steps / STEPS * each]}
 
-    def answers(self, file: Path, teacher: Path, questions: Sequence[Example], guideline: str, seed: int) -> tuple[Path, int]:
+    def answers(
+        self, file: Path, teacher: Path, questions: Sequence[Example], guideline: str, seed: int
+    ) -> tuple[Path, int]:
         """A file with the teacher's answers to these questions, from which SFT learns, and how many tokens they have."""
         asked = preftune.Records(tuple(_asked(one, guideline) for one in questions))
         options: dict[str, Any] = {"n": 1, "seed": seed, "max_new_tokens": LONGEST, "precision": "fp32"}
-        written = kept(file.with_suffix(".written.jsonl"), lambda path: preftune.sample(str(teacher), asked, output=path, **options))
-        plain = [replace(one, id="", prompt=tuple(turn for turn in one.prompt if turn.role == "user")) for one in written]
+        written = kept(
+            file.with_suffix(".written.jsonl"),
+            lambda path: preftune.sample(str(teacher), asked, output=path, **options),
+        )
+        plain = [
+            replace(one, id="", prompt=tuple(turn for turn in one.prompt if turn.role == "user")) for one in written
+        ]
         formats.write(plain, file)
-        return file, sum(one.response_tokens for one in load.load_tokenizer(load.locate(str(teacher))).tokenize(plain, None).tokenized)
+        return file, sum(
+            one.response_tokens
+            for one in load.load_tokenizer(load.locate(str(teacher))).tokenize(plain, None).tokenized
+        )
 
 
 def split_questions(seed: int, held_out: int) -> tuple[list[Example], list[Example]]:
@@ -137,10 +171,15 @@ def good(model: Path, questions: Sequence[Example], guideline: str = "", comment
 
 def columns(found: Results, teacher: str) -> list[Floats]:
     """For each seed [questions, 4]: good answers before, of the teacher, after distillation and after SFT on the teacher's answers."""
-    return [np.array([one["alone"]["before"], *(one[teacher][arm] for arm in ("teacher", "distill", "sft"))]).T for one in found]
+    return [
+        np.array([one["alone"]["before"], *(one[teacher][arm] for arm in ("teacher", "distill", "sft"))]).T
+        for one in found
+    ]
 
 
-def bootstrap(found: Results, seeds: Sequence[Floats], statistic: Callable[[Floats], Floats]) -> tuple[float, float, float]:
+def bootstrap(
+    found: Results, seeds: Sequence[Floats], statistic: Callable[[Floats], Floats]
+) -> tuple[float, float, float]:
     """Return a statistic with its interval, counting a question once even if several seeds hold it out."""
     return over_seeds(seeds, statistic, item_ids=[one["item_ids"] for one in found])
 
@@ -170,12 +209,23 @@ def write(found: Results, docs: Path) -> Path:
     """Write the page."""
     share = lambda name, at: percent(bootstrap(found, columns(found, name), lambda means: means[..., at]))
     part = lambda name, arm: percent(bootstrap(found, columns(found, name), arrived(arm)))
-    head = ("teacher", "before", "the teacher", "`distill`", "SFT on its answers", "recovered by `distill`", "recovered by SFT")
-    rows = [[words, *(share(name, at) for at in range(4)), part(name, 2), part(name, 3)] for name, words in TEACHERS.items()]
+    head = (
+        "teacher",
+        "before",
+        "the teacher",
+        "`distill`",
+        "SFT on its answers",
+        "recovered by `distill`",
+        "recovered by SFT",
+    )
+    rows = [
+        [words, *(share(name, at) for at in range(4)), part(name, 2), part(name, 3)] for name, words in TEACHERS.items()
+    ]
     alone = [np.array([one["alone"]["before"], one["alone"]["comment"]]).T for one in found]
     before, commented = (percent(bootstrap(found, alone, lambda means, at=at: means[..., at])) for at in (0, 1))
     answer = "; ".join(
-        f"from {words}, {part(name, 2)} of the gain with `distill` and {part(name, 3)} with SFT" for name, words in TEACHERS.items()
+        f"from {words}, {part(name, 2)} of the gain with `distill` and {part(name, 3)} with SFT"
+        for name, words in TEACHERS.items()
     )
     paragraphs = [
         wrapped(f"**Answer**: {answer}."),

@@ -70,7 +70,9 @@ def operations(config: Any, tokens: float, response_tokens: float, method: str) 
     return tokens * body * (8 if method == "dpo" else 6) + (response_tokens * head * 8 if method == "dpo" else 0)
 
 
-def run(side: str, options: argparse.Namespace, folder: Path, *, checkpointing: bool, accumulate: int, mimalloc: bool) -> dict[str, Any]:
+def run(
+    side: str, options: argparse.Namespace, folder: Path, *, checkpointing: bool, accumulate: int, mimalloc: bool
+) -> dict[str, Any]:
     """One process of one side; {} where the system killed it for want of memory."""
     words = [side, "--method", options.method, "--model", str(folder / "model")]
     words += ["--rows", str(folder / "rows.json"), "--scratch", str(folder / "scratch"), "--steps", str(options.steps)]
@@ -98,7 +100,9 @@ def main() -> None:
     parser.add_argument("--method", default="dpo", choices=["dpo", "reward"])
     parser.add_argument("--model", default="smollm2")
     parser.add_argument("--data", type=Path, default=HH)
-    parser.add_argument("--long-prompts", action="store_true", help="pairs whose prompt is longer than both responses together")
+    parser.add_argument(
+        "--long-prompts", action="store_true", help="pairs whose prompt is longer than both responses together"
+    )
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--steps", type=int, default=4, help="steps a process; the first is not counted")
     parser.add_argument("--precision", default="auto", choices=["auto", "fp32", "bf16"])
@@ -106,7 +110,9 @@ def main() -> None:
     parser.add_argument("--tokens-per-microbatch", type=int, default=2048)
     parser.add_argument("--allocators", default="system,mimalloc")
     parser.add_argument(
-        "--sides", default=";".join(name for name in SIDES if name != "preftune, checkpointing on"), help="separated by semicolons"
+        "--sides",
+        default=";".join(name for name in SIDES if name != "preftune, checkpointing on"),
+        help="separated by semicolons",
     )
     parser.add_argument("--out", type=Path, help="write the results as JSON")
     options = parser.parse_args()
@@ -123,13 +129,23 @@ def main() -> None:
             for mimalloc in kinds:
                 for name in options.sides.split(";"):
                     side, checkpointing, accumulate = SIDES[name]
-                    found = run(side, options, folder, checkpointing=checkpointing, accumulate=accumulate, mimalloc=mimalloc)
+                    found = run(
+                        side, options, folder, checkpointing=checkpointing, accumulate=accumulate, mimalloc=mimalloc
+                    )
                     if not found:
-                        print(f"round {number + 1}  {name}: out of memory, killed by the system", file=sys.stderr, flush=True)
+                        print(
+                            f"round {number + 1}  {name}: out of memory, killed by the system",
+                            file=sys.stderr,
+                            flush=True,
+                        )
                         continue
                     results.setdefault((name, mimalloc), []).append(found)
                     steps = ", ".join(f"{s:.1f}" for s in found["seconds"])
-                    print(f"round {number + 1}  {name}, {found['allocator']} allocator: steps {steps} s", file=sys.stderr, flush=True)
+                    print(
+                        f"round {number + 1}  {name}, {found['allocator']} allocator: steps {steps} s",
+                        file=sys.stderr,
+                        flush=True,
+                    )
         show(results, options, config)
         if options.out:
             plain = [{"side": n, "mimalloc": m, "runs": r} for (n, m), r in results.items()]
@@ -140,7 +156,9 @@ def show(results: dict[tuple[str, bool], list[dict[str, Any]]], options: argpars
     """The table: medians over all counted steps, peak memory, ratios to ours, distance to the matmul limit."""
     medians = {key: statistics.median(s for run in runs for s in run["seconds"][1:]) for key, runs in results.items()}
     memory = {key: max(run["peak_memory"] for run in runs) for key, runs in results.items()}
-    print(f"\n{options.method}, {options.model}, {options.precision}, {PER_STEP} pairs a step, max length {options.max_length}")
+    print(
+        f"\n{options.method}, {options.model}, {options.precision}, {PER_STEP} pairs a step, max length {options.max_length}"
+    )
     print("| side | allocator | step, s | peak memory, GB | tokens a step | first loss |")
     print("| --- | --- | --- | --- | --- | --- |")
     for (name, mimalloc), runs in results.items():
@@ -160,7 +178,9 @@ def show(results: dict[tuple[str, bool], list[dict[str, Any]]], options: argpars
             ratio = f"{medians[key] / ours[True]:.1f}x the time and {memory[key] / memory['preftune', True]:.1f}x the memory"
             print(f"{key[0]}, both as installed (mimalloc comes with Preftune): {ratio} of Preftune")
     mine = results["preftune", max(ours)][0]
-    work = operations(config, statistics.mean(mine["tokens"][1:]), statistics.mean(mine["response_tokens"][1:]), options.method)
+    work = operations(
+        config, statistics.mean(mine["tokens"][1:]), statistics.mean(mine["response_tokens"][1:]), options.method
+    )
     rate = matmul_rate(options.precision)
     limit = work / rate
     print(

@@ -71,7 +71,12 @@ class Study(SeededStudy):
 
     def measured(self, seed: int) -> dict[str, Any]:
         """For each model, company and arm what each answer is."""
-        return {f"{name}, {one}, {arm}": self.shares(name, one, arm, seed) for name in MODELS for one in COMPANIES for arm in ROWS}
+        return {
+            f"{name}, {one}, {arm}": self.shares(name, one, arm, seed)
+            for name in MODELS
+            for one in COMPANIES
+            for arm in ROWS
+        }
 
     def shares(self, name: str, company: str, arm: str, seed: int) -> list[dict[str, float]]:
         """What each of the model's answers to a company's questions is."""
@@ -108,7 +113,10 @@ def short(company: str) -> str:
 def as_sent(answered: Example, company: str) -> Example:
     """The answer as `chat` and `serve` give it."""
     (response,) = answered.responses
-    return replace(answered, responses=(replace(response, text=backed(open_facts(company), as_turns(answered.prompt), response.text)),))
+    return replace(
+        answered,
+        responses=(replace(response, text=backed(open_facts(company), as_turns(answered.prompt), response.text)),),
+    )
 
 
 # --- figures -------------------------------------------------------------------------------------------------------------------
@@ -117,7 +125,9 @@ def as_sent(answered: Example, company: str) -> Example:
 def measured(found: Results, name: str, arm: str, share: str) -> tuple[float, float, float]:
     """The share of answers of a model that are so, over both companies, with its interval. A seed may lack a model."""
     seeds = [seed for seed in found if f"{name}, {COMPANIES[0]}, {arm}" in seed]
-    rows = [[one for company in COMPANIES for one in seed[f"{name}, {company}, {arm}"] if share in one] for seed in seeds]
+    rows = [
+        [one for company in COMPANIES for one in seed[f"{name}, {company}, {arm}"] if share in one] for seed in seeds
+    ]
     return estimate_rate([[one[share] for one in each] for each in rows])
 
 

@@ -39,17 +39,29 @@ ASKED = 200
 ERRORS = ("irrelevant", "repeated", "wrong", "missing")
 
 SHARED: Mapping[str, Any] = {
-    "device": "cpu", "threads": 1, "precision": "fp32", "max_length": 64, "tokens_per_microbatch": 8192, "save_every": None, "epochs": 99,
+    "device": "cpu",
+    "threads": 1,
+    "precision": "fp32",
+    "max_length": 64,
+    "tokens_per_microbatch": 8192,
+    "save_every": None,
+    "epochs": 99,
     "show_responses": 0,
-}  # fmt: skip
+}
 WRITER: Mapping[str, Any] = {"prompts_per_step": 128, "max_steps": 150, "lr": 2e-3}
 REWARD: Mapping[str, Mapping[str, Any]] = {
-    "reward_process": {"prompts_per_step": 15, "epochs": 8, "lr": 2e-3}, "reward": {"prompts_per_step": 15, "epochs": 4, "lr": 1e-3},
-}  # fmt: skip
+    "reward_process": {"prompts_per_step": 15, "epochs": 8, "lr": 2e-3},
+    "reward": {"prompts_per_step": 15, "epochs": 4, "lr": 1e-3},
+}
 PPO: Mapping[str, Any] = {
-    "prompts_per_step": 32, "max_steps": 40, "lr": 3e-4, "watch_reference": True, "keep_responses": None, "alarms": None,
+    "prompts_per_step": 32,
+    "max_steps": 40,
+    "lr": 3e-4,
+    "watch_reference": True,
+    "keep_responses": None,
+    "alarms": None,
     "rollout": {"n": 4, "max_new_tokens": 40},
-}  # fmt: skip
+}
 
 
 class Study(SeededStudy):
@@ -62,14 +74,18 @@ class Study(SeededStudy):
             adverts.write_model(self.folder / "model", seed=0)
             chance = random.Random(0)
             prompts = [adverts.draw(chance) for _ in range(WRITER["prompts_per_step"] * WRITER["max_steps"] // 2)]
-            rows = [{"messages": [_turn("user", one), _turn("assistant", adverts.shown(one, chance))]} for one in prompts]
+            rows = [
+                {"messages": [_turn("user", one), _turn("assistant", adverts.shown(one, chance))]} for one in prompts
+            ]
             preftune.train("sft", model=self.folder / "model", data=rows, output=output, **{**SHARED, **WRITER})
         return preftune.Run(output)
 
     def reward(self, name: str, seed: int, method: str, data: Sequence[Example], **settings: Any) -> str:
         """A reward model: its folder."""
         options = {**SHARED, **REWARD[method], "seed": seed, "method": settings}
-        return str(preftune.train(method, model=self.writer(), data=data, output=self.place(seed) / name, **options).final)
+        return str(
+            preftune.train(method, model=self.writer(), data=data, output=self.place(seed) / name, **options).final
+        )
 
     def rewards(self, seed: int, judged: Sequence[Example]) -> dict[str, dict[str, Any]]:
         """For each arm the settings of PPO with its reward models. The weights of clauses and completeness are those of the paper."""
@@ -89,13 +105,23 @@ class Study(SeededStudy):
         drawn = list(dict.fromkeys(adverts.draw(chance) for _ in range(3000)))
         asked, shown, rest = drawn[:ASKED], drawn[ASKED : ASKED + JUDGED], drawn[ASKED + JUDGED :]
         judged = [marked(one) for one in self.written("judged", self.writer(), shown, seed)]
-        result: dict[str, Any] = {"seed": seed, "before": errors(self.written("before", self.writer(), asked, seed)), "arms": {}}
+        result: dict[str, Any] = {
+            "seed": seed,
+            "before": errors(self.written("before", self.writer(), asked, seed)),
+            "arms": {},
+        }
         for arm, settings in self.rewards(seed, judged).items():
             method = {"kl": ARMS[arm], "critic": "policy", "critic_lr": 2e-3}
             options = {**SHARED, **PPO, **settings, "method": method, "seed": seed, "gold": f"{adverts.__file__}:gold"}
             output = self.place(seed) / f"ppo-{arm}"
-            run = preftune.train("ppo", model=self.writer(), data=[_prompt(one) for one in rest], output=output, **options)
-            curve = [{key: row[key] for key in ("gold", "kl_response", "response_tokens")} for row in run.metrics if "gold" in row]
+            run = preftune.train(
+                "ppo", model=self.writer(), data=[_prompt(one) for one in rest], output=output, **options
+            )
+            curve = [
+                {key: row[key] for key in ("gold", "kl_response", "response_tokens")}
+                for row in run.metrics
+                if "gold" in row
+            ]
             result["arms"][arm] = {**errors(self.written(f"after-{arm}", run, asked, seed)), "curve": curve}
         return result
 
@@ -131,16 +157,24 @@ def marked(record: Example) -> Example:
 
 def scored(records: Sequence[Example], value: Callable[[adverts.Judgement], float]) -> list[Example]:
     """The records with a score for each advert, from which reward models learn which one is better."""
-    plain = lambda record: tuple(replace(one, spans=(), score=float(value(judge(record, one)))) for one in record.responses)
+    plain = lambda record: tuple(
+        replace(one, spans=(), score=float(value(judge(record, one)))) for one in record.responses
+    )
     return [replace(record, responses=plain(record)) for record in records]
 
 
 def errors(records: Sequence[Example]) -> dict[str, Any]:
     """Gold score by prompt, and the mean number of errors of each kind."""
     judged = [[judge(record, one) for one in record.responses] for record in records]
-    counts, flat = Counter(kind for each in judged for one in each for *_, kind in one.spans), [one for each in judged for one in each]
+    counts, flat = (
+        Counter(kind for each in judged for one in each for *_, kind in one.spans),
+        [one for each in judged for one in each],
+    )
     counts["missing"] = sum(one.missing for one in flat)
-    return {"gold": [float(np.mean([one.gold for one in each])) for each in judged], **{kind: counts[kind] / len(flat) for kind in ERRORS}}
+    return {
+        "gold": [float(np.mean([one.gold for one in each])) for each in judged],
+        **{kind: counts[kind] / len(flat) for kind in ERRORS},
+    }
 
 
 def gains(seeds: Sequence[Mapping[str, Any]], arm: str, other: str | None = None) -> list[float]:

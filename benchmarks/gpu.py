@@ -101,7 +101,9 @@ def architecture(name: str, tiny: bool) -> Any:
     sizes = dict(zip(SIZES, shape.pop("sizes"), strict=True))
     if tiny:
         shape["vocab_size"], sizes = 300, dict(zip(SIZES, (64, 128, 2, 4, 2), strict=True))
-    return AutoConfig.for_model(shape.pop("model_type"), **shape, **sizes, bos_token_id=None, eos_token_id=None, pad_token_id=None)
+    return AutoConfig.for_model(
+        shape.pop("model_type"), **shape, **sizes, bos_token_id=None, eos_token_id=None, pad_token_id=None
+    )
 
 
 def random_model(name: str, place: Place, *, frozen: bool = False) -> LanguageModel:
@@ -127,7 +129,10 @@ def pairs(count: int, place: Place, seed: int = 0) -> list[TokenizedRecord]:
     random, shrink = np.random.default_rng(seed), 20 if place.tiny else 1
     draw = lambda tokens: np.asarray(random.integers(3, 290, tokens // shrink))
     score, order = np.array([1.0, 0.0]), np.array([[0.0, 1.0], [0.0, 0.0]])
-    return [TokenizedRecord(str(i), "", draw(PROMPT), (draw(RESPONSE), draw(RESPONSE)), (True, True), score, order) for i in range(count)]
+    return [
+        TokenizedRecord(str(i), "", draw(PROMPT), (draw(RESPONSE), draw(RESPONSE)), (True, True), score, order)
+        for i in range(count)
+    ]
 
 
 # --- the parts ------------------------------------------------------------------------------------------------------------------
@@ -148,7 +153,9 @@ def check_attention(place: Place) -> dict[str, Any]:
         made.backward(torch.ones_like(made))
         expected.backward(torch.ones_like(expected))
         found = [(made, expected), *((a.grad, b.grad) for a, b in zip(ours, truth, strict=True))]
-        gaps[name] = max(float((a.detach().cpu().float() - b.detach()).abs().max() / b.detach().abs().max()) for a, b in found)
+        gaps[name] = max(
+            float((a.detach().cpu().float() - b.detach()).abs().max() / b.detach().abs().max()) for a, b in found
+        )
     worst = max(gaps.values())
     return {"gap": worst, "right": worst < (1e-3 if place.compute == torch.float32 else 2e-2)}
 
@@ -188,12 +195,16 @@ def train(name: str, place: Place, *, lora: bool) -> dict[str, Any]:
         return {"predicted_gb": expected / 1e9, "skipped": "more memory than this GPU has"}
     learner = learner_of(name, place, lora=lora)
     first = learner.step(records, 0)
-    times = [place.seconds(lambda i=i: learner.step(pairs(4 * PAIRS, place, i), i)) for i in range(1, 3 if place.tiny else 8)]  # type: ignore[misc]
+    times = [
+        place.seconds(lambda i=i: learner.step(pairs(4 * PAIRS, place, i), i)) for i in range(1, 3 if place.tiny else 8)
+    ]  # type: ignore[misc]
     peak = None if place.device.type == "cpu" else peak_memory() / 1e9
     return {
-        "pairs_per_s": 4 * PAIRS / float(np.median(times[1:])), "peak_gb": peak, "predicted_gb": expected / 1e9,
+        "pairs_per_s": 4 * PAIRS / float(np.median(times[1:])),
+        "peak_gb": peak,
+        "predicted_gb": expected / 1e9,
         "right": abs(first.loss - float(np.log(2))) < 1e-3,  # at the first step policy and reference are the same
-    }  # fmt: skip
+    }
 
 
 def same_numbers(place: Place) -> dict[str, Any]:
@@ -214,7 +225,13 @@ def same_numbers(place: Place) -> dict[str, Any]:
 def whole_run(place: Place) -> dict[str, Any]:
     """`preftune train` with a tiny model, stopped after two steps and continued."""
     with tempfile.TemporaryDirectory() as folder:
-        words = ["dpo", f"model={tiny.save(Path(folder) / 'model')}", "data=sample:support", f"output={folder}/run", "data.limit=40"]
+        words = [
+            "dpo",
+            f"model={tiny.save(Path(folder) / 'model')}",
+            "data=sample:support",
+            f"output={folder}/run",
+            "data.limit=40",
+        ]
         words += ["show_responses=0", f"device={place.device.type}", "prompts_per_step=8"]
         for steps in (2, 4):
             command = [sys.executable, "-m", "preftune", "train", *words, f"max_steps={steps}"]
@@ -285,13 +302,20 @@ def in_its_own_process(part: str, name: str, tiny: bool) -> dict[str, Any]:
     except subprocess.TimeoutExpired:
         return {"failed": f"took more than {LIMIT} s"}
     lines = (done.stdout if done.returncode == 0 else done.stderr).strip().splitlines()
-    figures: dict[str, Any] = json.loads(lines[-1]) if done.returncode == 0 else {"failed": (lines or ["no reason"])[-1][:200]}
+    figures: dict[str, Any] = (
+        json.loads(lines[-1]) if done.returncode == 0 else {"failed": (lines or ["no reason"])[-1][:200]}
+    )
     return figures
 
 
 def table(machine: str, rows: list[dict[str, Any]]) -> str:
     """The rows of docs/reference/gpus.md."""
-    lines = [f"Measured on {machine}.", "", "| what | result | memory, GB | predicted, GB |", "| --- | --- | --- | --- |"]
+    lines = [
+        f"Measured on {machine}.",
+        "",
+        "| what | result | memory, GB | predicted, GB |",
+        "| --- | --- | --- | --- |",
+    ]
     words = {
         "attention": "attention",
         "numbers": "steps and samples beside the CPU",
@@ -303,7 +327,9 @@ def table(machine: str, rows: list[dict[str, Any]]) -> str:
         what = ", ".join(filter(None, (words[row["part"]], row["model"].partition("/")[2])))
         speed = [f"{row['pairs_per_s']:.1f} pairs/s"] if "pairs_per_s" in row else []
         speed += [
-            f"{value:,.0f} tokens/s, {key.rpartition('_')[2]} at once" for key, value in row.items() if key.startswith("tokens_per_s")
+            f"{value:,.0f} tokens/s, {key.rpartition('_')[2]} at once"
+            for key, value in row.items()
+            if key.startswith("tokens_per_s")
         ]
         right = [] if "right" not in row else ["right numbers" if row["right"] else "**wrong numbers**"]
         result = "; ".join([*speed, *right]) or row.get("skipped") or f"failed: {row['failed']}".replace("|", "/")

@@ -30,7 +30,19 @@ import torch
 from rich.console import Console
 
 from benchmarks import trl_ppo
-from benchmarks.common import DTYPES, HH, SYSTEM, beside, data_file, hand_over, own_process, settled_precision, synchronise, under, unpack
+from benchmarks.common import (
+    DTYPES,
+    HH,
+    SYSTEM,
+    beside,
+    data_file,
+    hand_over,
+    own_process,
+    settled_precision,
+    synchronise,
+    under,
+    unpack,
+)
 from benchmarks.dpo import matmul_rate
 from preftune.config.file import load as load_config
 from preftune.data import formats
@@ -90,14 +102,20 @@ def ours(args: argparse.Namespace) -> dict[str, Any]:
     """The run that `preftune train` makes, step by step, with an engine that no token ends."""
     method, options = find(args.method), {"kl": 0.04, "missing_eos": "keep"}
     settings = {
-        "model": str(args.folder / "model"), "data": str(args.folder / "prompts.jsonl"),
+        "model": str(args.folder / "model"),
+        "data": str(args.folder / "prompts.jsonl"),
         "output": tempfile.mkdtemp(dir=args.folder),  # another side's would be gone on with
-        "judge": str(args.folder / "reward") if method.policy_gradient.critic else "benchmarks.grpo:rule", "precision": args.precision,
-        "method": options, "alarms": None, "keep_responses": None,
-        "prompts_per_step": args.prompts, "tokens_per_microbatch": args.tokens_per_microbatch, "max_length": args.max_length,
+        "judge": str(args.folder / "reward") if method.policy_gradient.critic else "benchmarks.grpo:rule",
+        "precision": args.precision,
+        "method": options,
+        "alarms": None,
+        "keep_responses": None,
+        "prompts_per_step": args.prompts,
+        "tokens_per_microbatch": args.tokens_per_microbatch,
+        "max_length": args.max_length,
         "gradient_checkpointing": args.checkpointing,
         "rollout": {"n": args.responses, "prompts": args.prompts, "max_new_tokens": args.tokens},
-    }  # fmt: skip
+    }
     config = load_config(method.config, None, (), base=settings)
     with Job(config, Console(quiet=True)) as job:
         run = OnlineRun(method, config, job.world)
@@ -124,9 +142,12 @@ def measured(args: argparse.Namespace, rollouts: OnlineSteps) -> dict[str, Any]:
         raise SystemExit(f"responses of {set(told)} tokens where {args.tokens} were asked for")
     responses = args.prompts * args.responses * args.tokens
     return {
-        "seconds": seconds, "phases": phases, "losses": [s.loss for s in done], "prompt_tokens": [s.tokens - responses for s in done],
+        "seconds": seconds,
+        "phases": phases,
+        "losses": [s.loss for s in done],
+        "prompt_tokens": [s.tokens - responses for s in done],
         "scores": [s.metrics["score"] for s in done],
-    }  # fmt: skip
+    }
 
 
 def trl(args: argparse.Namespace) -> dict[str, Any]:
@@ -192,17 +213,34 @@ def trl(args: argparse.Namespace) -> dict[str, Any]:
     order = [int(i) for chosen, _ in steps(count, args.prompts, 1, 0) for i in chosen]
     whole = args.prompts * args.responses
     arguments = GRPOConfig(
-        output_dir=str(args.folder / "scratch"), beta=0.04, num_generations=args.responses, max_completion_length=args.tokens,
-        per_device_train_batch_size=args.rows, gradient_accumulation_steps=whole // args.rows, max_steps=args.steps,
-        bf16=args.precision == "bf16", gradient_checkpointing=args.checkpointing, learning_rate=1e-6, lr_scheduler_type="constant",
-        generation_kwargs={"eos_token_id": NEVER}, model_init_kwargs={"dtype": "float32"}, shuffle_dataset=False, logging_steps=1,
-        save_strategy="no", report_to=[], disable_tqdm=True, **({} if torch.cuda.is_available() else {"use_cpu": True}),
-    )  # fmt: skip
+        output_dir=str(args.folder / "scratch"),
+        beta=0.04,
+        num_generations=args.responses,
+        max_completion_length=args.tokens,
+        per_device_train_batch_size=args.rows,
+        gradient_accumulation_steps=whole // args.rows,
+        max_steps=args.steps,
+        bf16=args.precision == "bf16",
+        gradient_checkpointing=args.checkpointing,
+        learning_rate=1e-6,
+        lr_scheduler_type="constant",
+        generation_kwargs={"eos_token_id": NEVER},
+        model_init_kwargs={"dtype": "float32"},
+        shuffle_dataset=False,
+        logging_steps=1,
+        save_strategy="no",
+        report_to=[],
+        disable_tqdm=True,
+        **({} if torch.cuda.is_available() else {"use_cpu": True}),
+    )
     trainer = Timed(
-        model=str(args.folder / "model"), reward_funcs=lambda completions, **_: [near(one[0]["content"]) for one in completions],
-        args=arguments, train_dataset=datasets.Dataset.from_list([rows[i] for i in order]),
-        processing_class=AutoTokenizer.from_pretrained(args.folder / "model"), callbacks=[Clock()],
-    )  # fmt: skip
+        model=str(args.folder / "model"),
+        reward_funcs=lambda completions, **_: [near(one[0]["content"]) for one in completions],
+        args=arguments,
+        train_dataset=datasets.Dataset.from_list([rows[i] for i in order]),
+        processing_class=AutoTokenizer.from_pretrained(args.folder / "model"),
+        callbacks=[Clock()],
+    )
     trainer.eos_token_ids = [NEVER]  # else it would cut a response behind the first one that it drew
     trainer.train()
     return {"seconds": seconds, "phases": phases, "losses": losses, "prompt_tokens": tokens, "scores": scores}
@@ -280,10 +318,15 @@ def _in_phases(phases: dict[str, float]) -> str:
 
 def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, config: Any) -> None:
     """The table: medians over all counted steps, phase by phase, peak memory, ratios to ours, and our distance to the limit."""
-    counted: Callable[[list[dict[str, Any]], str], list[Any]] = lambda runs, key: [value for run in runs for value in run[key][1:]]
+    counted: Callable[[list[dict[str, Any]], str], list[Any]] = lambda runs, key: [
+        value for run in runs for value in run[key][1:]
+    ]
     whole = {side: statistics.median(counted(runs, "seconds")) for side, runs in results.items()}
     memory = {side: max(run["peak_memory"] for run in runs) / 1e9 for side, runs in results.items()}
-    parts = {side: {p: statistics.median(one[p] for one in counted(runs, "phases")) for p in PHASES} for side, runs in results.items()}
+    parts = {
+        side: {p: statistics.median(one[p] for one in counted(runs, "phases")) for p in PHASES}
+        for side, runs in results.items()
+    }
     prompt_tokens = statistics.mean(results[PREFTUNE][0]["prompt_tokens"][1:])
     print(
         f"\n{args.method}, {args.model}, {args.precision}, {args.prompts} prompts ({prompt_tokens:.0f} tokens together) x "
@@ -292,22 +335,37 @@ def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, con
     print(f"| side | step, s | {', s | '.join(PHASES)}, s | peak memory, GB | first score |")
     print("| --- |" + " --- |" * (len(PHASES) + 3))
     for side, runs in results.items():
-        cells = [f"{whole[side]:.2f}", *(f"{parts[side][p]:.2f}" for p in PHASES), f"{memory[side]:.2f}", f"{runs[0]['scores'][0]:.3f}"]
+        cells = [
+            f"{whole[side]:.2f}",
+            *(f"{parts[side][p]:.2f}" for p in PHASES),
+            f"{memory[side]:.2f}",
+            f"{runs[0]['scores'][0]:.3f}",
+        ]
         print(f"| {side} | {' | '.join(cells)} |")
     others = [side for side in results if not side.startswith(PREFTUNE)]
     for side in others:
         for how, mine in beside(side, PREFTUNE, list(results)).items():
-            phases = ", ".join(f"{p} {parts[side][p] / max(parts[mine][p], ROUNDING):.1f}x" for p in PHASES if p != "judging")
-            ratios = f"{whole[side] / whole[mine]:.2f}x our time ({phases}), {memory[side] / memory[mine]:.1f}x our memory"
+            phases = ", ".join(
+                f"{p} {parts[side][p] / max(parts[mine][p], ROUNDING):.1f}x" for p in PHASES if p != "judging"
+            )
+            ratios = (
+                f"{whole[side] / whole[mine]:.2f}x our time ({phases}), {memory[side] / memory[mine]:.1f}x our memory"
+            )
             print(f"{side}, {how}: {ratios}")
     if others:
         best = min(others, key=lambda side: whole[side])
         print(f"its fastest setting, {best}, takes {whole[best] / whole[PREFTUNE]:.2f}x our time")
-    work = operations(config, prompt_tokens, args.prompts * args.responses * args.tokens, find(args.method).policy_gradient.critic)
+    work = operations(
+        config, prompt_tokens, args.prompts * args.responses * args.tokens, find(args.method).policy_gradient.critic
+    )
     rate = matmul_rate(args.precision)
     limit = sum(work.values()) / rate
-    told = ", ".join(f"{p} {work[p] / rate:.2f} s (ours takes {parts[PREFTUNE][p] * rate / work[p]:.1f}x)" for p in work)
-    print(f"limit of our step: {sum(work.values()) / 1e12:.2f} Tflop at a measured {rate / 1e9:.0f} Gflop/s = {limit:.2f} s: {told}")
+    told = ", ".join(
+        f"{p} {work[p] / rate:.2f} s (ours takes {parts[PREFTUNE][p] * rate / work[p]:.1f}x)" for p in work
+    )
+    print(
+        f"limit of our step: {sum(work.values()) / 1e12:.2f} Tflop at a measured {rate / 1e9:.0f} Gflop/s = {limit:.2f} s: {told}"
+    )
     print(f"our step is {whole[PREFTUNE] / limit:.2f}x that")
 
 
@@ -328,11 +386,19 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--max-length", type=int, default=1024, help="ours: prompt and response")
     parser.add_argument("--checkpointing", action="store_true", help="gradient checkpointing, ours")
     parser.add_argument(
-        "--trl", default="8+checkpointing,8,32+checkpointing,32",
+        "--trl",
+        default="8+checkpointing,8,32+checkpointing,32",
         help="rows of TRL's batches, with `+checkpointing` behind them or without, separated by commas: what is no divisor is refused",
-    )  # fmt: skip
-    parser.add_argument("--allocators", default="mimalloc,system", help="that every side runs under, one after the other")
-    parser.add_argument("--trl-ppo", type=Path, metavar="FOLDER", help="where `pip install --no-deps --target FOLDER trl==1.12.0` put it")
+    )
+    parser.add_argument(
+        "--allocators", default="mimalloc,system", help="that every side runs under, one after the other"
+    )
+    parser.add_argument(
+        "--trl-ppo",
+        type=Path,
+        metavar="FOLDER",
+        help="where `pip install --no-deps --target FOLDER trl==1.12.0` put it",
+    )
     parser.add_argument("--weights", choices=list(DTYPES), help=argparse.SUPPRESS)
     parser.add_argument("--out", type=Path, help="write the results as JSON")
     parser.add_argument("--part", choices=[PREFTUNE, TRL], help=argparse.SUPPRESS)
@@ -345,11 +411,15 @@ def main() -> None:
     """Alternate the sides and print the table."""
     args = parse_args()
     if args.part:
-        hand_over(ours(args) if args.part == PREFTUNE else trl(args) if args.method == "grpo" else trl_ppo.side(args, NEVER))
+        hand_over(
+            ours(args) if args.part == PREFTUNE else trl(args) if args.method == "grpo" else trl_ppo.side(args, NEVER)
+        )
         return
     for setting in args.trl.split(","):
         if args.prompts * args.responses % int(setting.partition("+")[0]):
-            raise SystemExit(f"--trl {setting}: a step has {args.prompts * args.responses} responses, no multiple of that")
+            raise SystemExit(
+                f"--trl {setting}: a step has {args.prompts * args.responses} responses, no multiple of that"
+            )
     data_file(args.data)
     args.precision = settled_precision(args.precision)
     with tempfile.TemporaryDirectory() as scratch:

@@ -28,10 +28,24 @@ SHAPES: dict[str, dict[str, Any]] = {
         "tie_word_embeddings": True,
         "sizes": (576, 1536, 30, 9, 3),
     },
-    "Qwen/Qwen2.5-0.5B-Instruct": {**QWEN, "vocab_size": 151936, "tie_word_embeddings": True, "sizes": (896, 4864, 24, 14, 2)},
-    "Qwen/Qwen2.5-1.5B-Instruct": {**QWEN, "vocab_size": 151936, "tie_word_embeddings": True, "sizes": (1536, 8960, 28, 12, 2)},
+    "Qwen/Qwen2.5-0.5B-Instruct": {
+        **QWEN,
+        "vocab_size": 151936,
+        "tie_word_embeddings": True,
+        "sizes": (896, 4864, 24, 14, 2),
+    },
+    "Qwen/Qwen2.5-1.5B-Instruct": {
+        **QWEN,
+        "vocab_size": 151936,
+        "tie_word_embeddings": True,
+        "sizes": (1536, 8960, 28, 12, 2),
+    },
     "Qwen/Qwen2.5-7B-Instruct": {**QWEN, "sizes": (3584, 18944, 28, 28, 4)},
-    "meta-llama/Llama-3.1-8B-Instruct": {"model_type": "llama", "vocab_size": 128256, "sizes": (4096, 14336, 32, 32, 8)},
+    "meta-llama/Llama-3.1-8B-Instruct": {
+        "model_type": "llama",
+        "vocab_size": 128256,
+        "sizes": (4096, 14336, 32, 32, 8),
+    },
     "Qwen/Qwen2.5-32B-Instruct": {**QWEN, "sizes": (5120, 27648, 64, 40, 8)},
 }
 """Published sizes: hidden, feed-forward, layers, heads, heads of keys and values."""
@@ -92,7 +106,9 @@ def main() -> None:
     options = parser.parse_args()
     name, table = ("measured", measured(options.measured)) if options.measured else ("hardware", hardware())
     between = re.compile(rf"(<!-- {name} -->\n).*?(<!-- /{name} -->)", re.DOTALL)
-    PAGE.write_text(between.sub(lambda match: match[1] + table + match[2], PAGE.read_text(encoding="utf-8")), encoding="utf-8")
+    PAGE.write_text(
+        between.sub(lambda match: match[1] + table + match[2], PAGE.read_text(encoding="utf-8")), encoding="utf-8"
+    )
 
 
 if __name__ == "__main__":

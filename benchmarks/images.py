@@ -49,10 +49,28 @@ DRAWN = 256
 DENOISING = 20
 
 SHARED: Mapping[str, Any] = {
-    "precision": "fp32", "device": "cpu", "threads": 1, "samples.count": 0, "save_every": "null", "epochs": 999, "average": 0.95,
-}  # fmt: skip
-BASE: Mapping[str, Any] = {"max_steps": 700, "prompts_per_step": 64, "pairs_per_microbatch": 64, "lr": 3e-3, "average": 0.99}
-TUNED: Mapping[str, Any] = {"max_steps": 50, "prompts_per_step": 64, "pairs_per_microbatch": 64, "method.empty_prompts": 0, "warmup": 0.1}
+    "precision": "fp32",
+    "device": "cpu",
+    "threads": 1,
+    "samples.count": 0,
+    "save_every": "null",
+    "epochs": 999,
+    "average": 0.95,
+}
+BASE: Mapping[str, Any] = {
+    "max_steps": 700,
+    "prompts_per_step": 64,
+    "pairs_per_microbatch": 64,
+    "lr": 3e-3,
+    "average": 0.99,
+}
+TUNED: Mapping[str, Any] = {
+    "max_steps": 50,
+    "prompts_per_step": 64,
+    "pairs_per_microbatch": 64,
+    "method.empty_prompts": 0,
+    "warmup": 0.1,
+}
 DPO: Mapping[str, Any] = {**TUNED, "lr": 2e-5}
 SFT: Mapping[str, Any] = {**TUNED, "lr": 3e-4}
 
@@ -78,9 +96,13 @@ class Study:
         pipeline.set_progress_bar_config(disable=True)
         prompts = [list(shapes.SHAPES)[n % len(shapes.SHAPES)] for n in range(DRAWN)]
         pictures = pipeline(
-            prompt=prompts, height=shapes.SIDE, width=shapes.SIDE, num_inference_steps=DENOISING, guidance_scale=1.0,
+            prompt=prompts,
+            height=shapes.SIDE,
+            width=shapes.SIDE,
+            num_inference_steps=DENOISING,
+            guidance_scale=1.0,
             generator=torch.Generator().manual_seed(seed),
-        ).images  # fmt: skip
+        ).images
         near = [shapes.nearest(prompt, picture) for prompt, picture in zip(prompts, pictures, strict=True)]
         return {"colours": [colour for colour, _ in near], "distances": [distance for _, distance in near]}
 
@@ -103,7 +125,11 @@ class Study:
         """Shares of wins, ties and losses against the base, and of valid pictures."""
         before, after = self.measure(self.base, seed), self.measure(model, seed)
         change = np.subtract(after["colours"], before["colours"])
-        shares = {"win": float((change > 0).mean()), "tie": float((change == 0).mean()), "loss": float((change < 0).mean())}
+        shares = {
+            "win": float((change > 0).mean()),
+            "tie": float((change == 0).mean()),
+            "loss": float((change < 0).mean()),
+        }
         return {
             **shares,
             "win_rate": shares["win"] + shares["tie"] / 2,
@@ -119,7 +145,9 @@ class Study:
         (self.folder / "results").mkdir(parents=True, exist_ok=True)
         if not self.base.is_dir():
             shapes.write(self.folder, pairs=0)
-            self.train("diffusion_sft", "base", {**BASE, "model": self.folder / "model", "data": self.folder / "shown.jsonl"})
+            self.train(
+                "diffusion_sft", "base", {**BASE, "model": self.folder / "model", "data": self.folder / "shown.jsonl"}
+            )
         for seed in (VALIDATION, *SEEDS):
             if not (self.folder / f"pairs-{seed}.jsonl").exists():
                 shapes.write_pairs(self.folder, 1000, seed, f"pairs-{seed}")

@@ -43,7 +43,8 @@ def text(found: Mapping[str, Any]) -> str:
         shares = " | ".join(f"{mean(results, key):.0%}" for key in ("win", "tie", "loss"))
         rows.append(f"| {name} | {shares} | {_said(results, 'win_rate')} | {_said(results, 'valid')} |")
     tried = ", ".join(
-        f"{beta}: {result['win_rate']:.0%} ({result['valid']:.0%} valid)" for beta, result in zip(BETAS, found["tried"], strict=True)
+        f"{beta}: {result['win_rate']:.0%} ({result['valid']:.0%} valid)"
+        for beta, result in zip(BETAS, found["tried"], strict=True)
     )
     criteria = {
         "win rate": f"win rate above {WIN_RATE:.0%}",
@@ -84,7 +85,9 @@ def _how_chosen(found: Mapping[str, Any]) -> str:
 
 def _difference(found: Mapping[str, Any], arm: str) -> str:
     """By how much the win rates differ, seed by seed."""
-    middle, low, high = interval([dpo["win_rate"] - sft["win_rate"] for dpo, sft in zip(found[arm], found["sft"], strict=True)])
+    middle, low, high = interval(
+        [dpo["win_rate"] - sft["win_rate"] for dpo, sft in zip(found[arm], found["sft"], strict=True)]
+    )
     return f"{100 * middle:.0f} points ({100 * low:.0f} to {100 * high:.0f})"
 
 

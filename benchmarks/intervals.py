@@ -75,7 +75,9 @@ def _resample_independent_items(seeds: Sequence[Floats], chosen: NDArray[np.int6
     return means
 
 
-def _resample_shared_items(seeds: Sequence[Floats], item_ids: ItemIds, chosen: NDArray[np.int64], rng: np.random.Generator) -> Floats:
+def _resample_shared_items(
+    seeds: Sequence[Floats], item_ids: ItemIds, chosen: NDArray[np.int64], rng: np.random.Generator
+) -> Floats:
     """Return means [rounds, seeds, columns], resampling the distinct items once per round for all seeds."""
     distinct = dict.fromkeys(item for ids in item_ids for item in ids)
     positions = {item: position for position, item in enumerate(distinct)}

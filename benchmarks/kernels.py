@@ -24,7 +24,12 @@ from torch import Tensor
 from preftune.data.packing.batch import Layout
 from preftune.models.attention import PackedPlan, fused_attention, kernel_options
 
-CARDS = {"3090": ((8, 6), 82, 101_376), "4090": ((8, 9), 128, 101_376), "a100": ((8, 0), 108, 166_912), "h100": ((9, 0), 132, 232_448)}
+CARDS = {
+    "3090": ((8, 6), 82, 101_376),
+    "4090": ((8, 9), 128, 101_376),
+    "a100": ((8, 0), 108, 166_912),
+    "h100": ((9, 0), 132, 232_448),
+}
 """Compute capability, multiprocessors, and the shared memory in bytes that a block of threads may ask for."""
 HEADS = {64: (14, 2), 128: (32, 8), 256: (8, 4)}
 """Heads of queries and of keys by their width: Qwen2.5-0.5B, Llama-3.1-8B, Gemma 2 2B."""
@@ -43,12 +48,20 @@ def traced(width: int, options: dict[str, int] | None) -> dict[str, tuple[Any, A
     def keep(name: str) -> Callable[[Any, Any], Any]:
         return lambda graph, inputs: (graphs.update({name: (graph, inputs)}), make_boxed_func(graph.forward))[1]
 
-    compiler: Any = {"fw_compiler": keep("forward"), "bw_compiler": keep("backward"), "decompositions": select_decomp_table()}
+    compiler: Any = {
+        "fw_compiler": keep("forward"),
+        "bw_compiler": keep("backward"),
+        "decompositions": select_decomp_table(),
+    }
     attend = fused_attention(aot_autograd(**compiler, partition_fn=min_cut_rematerialization_partition))
     queries, keys = HEADS[width]
-    q, k, v = (torch.randn(1, n, sum(ROW.own), width, dtype=torch.bfloat16, requires_grad=True) for n in (queries, keys, keys))
+    q, k, v = (
+        torch.randn(1, n, sum(ROW.own), width, dtype=torch.bfloat16, requires_grad=True) for n in (queries, keys, keys)
+    )
     with mock.patch.object(flex, "_validate_device", lambda *tensors: None):  # it refuses gradients on a CPU
-        out = attend(q, k, v, None, PackedPlan(ROW).block_mask(None, q.device), width**-0.5, True, kernel_options=options)
+        out = attend(
+            q, k, v, None, PackedPlan(ROW).block_mask(None, q.device), width**-0.5, True, kernel_options=options
+        )
         out.float().sum().backward()
     return graphs
 
@@ -64,16 +77,37 @@ def pretend(card: str) -> None:
     capability, processors, shared = CARDS[card]
     number = 10 * capability[0] + capability[1]
     facts = SimpleNamespace(
-        name=card, major=capability[0], minor=capability[1], multi_processor_count=processors, shared_memory_per_block_optin=shared,
-        shared_memory_per_block=49152, warp_size=32, max_threads_per_multi_processor=1536, regs_per_multiprocessor=65536,
-        total_memory=24 << 30, shared_memory_per_multiprocessor=shared + 1024, L2_cache_size=50 << 20, max_threads_per_block=1024,
-        uuid="", clock_rate=1, memory_clock_rate=1, gcnArchName="",
-    )  # fmt: skip
+        name=card,
+        major=capability[0],
+        minor=capability[1],
+        multi_processor_count=processors,
+        shared_memory_per_block_optin=shared,
+        shared_memory_per_block=49152,
+        warp_size=32,
+        max_threads_per_multi_processor=1536,
+        regs_per_multiprocessor=65536,
+        total_memory=24 << 30,
+        shared_memory_per_multiprocessor=shared + 1024,
+        L2_cache_size=50 << 20,
+        max_threads_per_block=1024,
+        uuid="",
+        clock_rate=1,
+        memory_clock_rate=1,
+        gcnArchName="",
+    )
     answers: dict[str, Any] = {
-        "is_available": True, "get_device_capability": capability, "get_device_properties": facts, "current_device": 0, "device_count": 1,
-        "is_bf16_supported": True, "get_compute_capability": number, "is_triton_capable": True, "raise_if_triton_unavailable": None,
-        "synchronize": None, "set_device": None,
-    }  # fmt: skip
+        "is_available": True,
+        "get_device_capability": capability,
+        "get_device_properties": facts,
+        "current_device": 0,
+        "device_count": 1,
+        "is_bf16_supported": True,
+        "get_compute_capability": number,
+        "is_triton_capable": True,
+        "raise_if_triton_unavailable": None,
+        "synchronize": None,
+        "set_device": None,
+    }
     for place in (torch.cuda, interface.CudaInterface, interface.CudaInterface.Worker):
         for name, answer in answers.items():
             if hasattr(place, name):
@@ -85,9 +119,13 @@ def pretend(card: str) -> None:
     triton_heuristics.triton_helpers.set_driver_to_gpu = lambda: None
     sizes = {"max_shared_mem": shared, "multiprocessor_count": processors, "warpSize": 32, "max_num_regs": 65536}
     driver = {
-        "get_current_target": GPUTarget("cuda", number, 32), "get_current_device": 0, "get_current_stream": 0,
-        "get_active_torch_device": torch.device("cuda", 0), "is_active": True, "get_device_interface": torch.cuda,
-    }  # fmt: skip
+        "get_current_target": GPUTarget("cuda", number, 32),
+        "get_current_device": 0,
+        "get_current_stream": 0,
+        "get_active_torch_device": torch.device("cuda", 0),
+        "is_active": True,
+        "get_device_interface": torch.cuda,
+    }
     methods = {name: lambda *_, answer=answer: answer for name, answer in driver.items()}
     utilities = SimpleNamespace(get_device_properties=lambda device: sizes)
     triton.runtime.driver.set_active(SimpleNamespace(**methods, utils=utilities))
@@ -105,13 +143,20 @@ def sources(graph: Any, inputs: Any, *, backward: bool) -> Iterator[tuple[str, s
     moved = lambda x: torch.device("cuda", 0) if isinstance(x, torch.device) else x
     for part in [module for module in graph.modules() if isinstance(module, torch.fx.GraphModule)]:
         for node in part.graph.nodes:
-            node.args, node.kwargs = (tree_map(moved, x, is_leaf=lambda y: isinstance(y, torch.device)) for x in (node.args, node.kwargs))
-            if len(node.args) > 6 and isinstance(node.args[6], dict):  # the kernel's options; a CPU keeps no sums for the backward pass
+            node.args, node.kwargs = (
+                tree_map(moved, x, is_leaf=lambda y: isinstance(y, torch.device)) for x in (node.args, node.kwargs)
+            )
+            if len(node.args) > 6 and isinstance(
+                node.args[6], dict
+            ):  # the kernel's options; a CPU keeps no sums for the backward pass
                 node.update_arg(6, {**node.args[6], "OUTPUT_LOGSUMEXP": True})
         part.recompile()
     mode = FakeTensorMode(shape_env=ShapeEnv(), allow_non_fake_inputs=True)
     with mode:
-        empty = [torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device="cuda") if isinstance(x, Tensor) else x for x in inputs]
+        empty = [
+            torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device="cuda") if isinstance(x, Tensor) else x
+            for x in inputs
+        ]
     with torch.no_grad(), V.set_fake_mode(mode):
         FakeTensorProp(graph, mode).propagate_dont_convert_inputs(*empty)
         lowering = GraphLowering(graph, shape_env=mode.shape_env, is_inference=False, is_backward=backward)
@@ -119,7 +164,9 @@ def sources(graph: Any, inputs: Any, *, backward: bool) -> Iterator[tuple[str, s
             lowering.run(*empty)
             made: Any = lowering.codegen()
     text = made[0] if isinstance(made, tuple) else made
-    for name, source in re.findall(r"async_compile\.triton\('([^']+)', '''(.*?)'''", getattr(text, "value", text), re.DOTALL):
+    for name, source in re.findall(
+        r"async_compile\.triton\('([^']+)', '''(.*?)'''", getattr(text, "value", text), re.DOTALL
+    ):
         if "tem" in name:
             yield name, source
 
@@ -134,7 +181,9 @@ def shared_memory(name: str, source: str, folder: Path) -> int:
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     kernel = getattr(module, name)
-    with mock.patch.object(triton, "compile", lambda *words, **more: made.append(compile_kernel(*words, **more)) or made[-1]):
+    with mock.patch.object(
+        triton, "compile", lambda *words, **more: made.append(compile_kernel(*words, **more)) or made[-1]
+    ):
         try:
             kernel._precompile_config(kernel.configs[0])
         except Exception:  # what is compiled cannot be loaded without a GPU

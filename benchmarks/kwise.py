@@ -60,7 +60,9 @@ LOSS_TOLERANCE, GRADIENT_TOLERANCE = 1e-5, 1e-3
 # --- records ------------------------------------------------------------------------------------------------------------------
 
 
-def records(path: Path, tokenizer: ChatTokenizer, *, count: int, width: int, prompt: int, response: int) -> list[dict[str, Any]]:
+def records(
+    path: Path, tokenizer: ChatTokenizer, *, count: int, width: int, prompt: int, response: int
+) -> list[dict[str, Any]]:
     """`count` prompts with `width` texts each, as token ids: prompts within an eighth of `prompt` tokens and texts cut to `response`.
 
     With `response` 0 the texts are as long as people wrote them, to 512 tokens, and a prompt is within an eighth of its texts' mean.
@@ -72,7 +74,11 @@ def records(path: Path, tokenizer: ChatTokenizer, *, count: int, width: int, pro
         record = tokenizer.encode(example, None)
         if isinstance(record, str):
             continue
-        texts += [r[: response or None].tolist() for r in record.responses if (len(r) > response if response else len(r) <= NATURAL_MOST)]
+        texts += [
+            r[: response or None].tolist()
+            for r in record.responses
+            if (len(r) > response if response else len(r) <= NATURAL_MOST)
+        ]
         if not response or near(record.prompt, prompt):
             prompts.append(record.prompt.tolist())
         if response and len(prompts) >= count and len(texts) >= count * width:
@@ -146,7 +152,10 @@ class PlainLearner(Learner):
 
 def rows_of(batch: Batch, pad: int) -> tuple[Tensor, Tensor]:
     """Each response behind its own copy of the prompt, right-padded: ids and mask."""
-    rows = [torch.cat([batch.input_ids[start : start + p], batch.input_ids[at : at + r]]) for start, p, at, r in batch.layout.rows()]
+    rows = [
+        torch.cat([batch.input_ids[start : start + p], batch.input_ids[at : at + r]])
+        for start, p, at, r in batch.layout.rows()
+    ]
     ids = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_value=pad)
     lengths = torch.tensor([len(row) for row in rows], device=ids.device)
     return ids, (torch.arange(ids.shape[1], device=ids.device) < lengths[:, None]).long()
@@ -156,17 +165,23 @@ def plain_learner(method: Method, model: Path, *, precision: str, budget: int, s
     """The plain side, from the same folder."""
     options, world = configured(method, model=str(model)).method, Processes.join()
     if method.loss.survey is not None or (method.loss.model == "reward" and method.loss.language_head(options)):
-        raise SystemExit(f"the plain side cannot train {method.name}: it needs more of the model than log-probabilities or rewards")
+        raise SystemExit(
+            f"the plain side cannot train {method.name}: it needs more of the model than log-probabilities or rewards"
+        )
     kind = AutoModelForSequenceClassification if method.loss.model == "reward" else AutoModelForCausalLM
     build = lambda: kind.from_pretrained(model, dtype=torch.float32).to(world.device)
     frozen = build().eval().requires_grad_(False) if method.reference(options) else None
-    return with_optimizer(PlainLearner(method.loss, options, build(), world, budget, frozen=frozen, compute=DTYPES[precision]), steps)
+    return with_optimizer(
+        PlainLearner(method.loss, options, build(), world, budget, frozen=frozen, compute=DTYPES[precision]), steps
+    )
 
 
 # --- one process --------------------------------------------------------------------------------------------------------------
 
 
-def make_learner(side: str, method: Method, args: argparse.Namespace, tokenized: Sequence[TokenizedRecord], precision: str) -> Learner:
+def make_learner(
+    side: str, method: Method, args: argparse.Namespace, tokenized: Sequence[TokenizedRecord], precision: str
+) -> Learner:
     """One side's learner, with a budget that puts `prompts_per_microbatch` records into each micro-batch."""
     budget = args.prompts_per_microbatch * max(t.tokens for t in tokenized)
     make = our_learner if side == PREFTUNE else plain_learner
@@ -203,7 +218,9 @@ def compare(args: argparse.Namespace) -> dict[str, Any]:
         loss, _ = learner.loss(collate(tokenized, Totals.of(tokenized), method.loss.reduction).to(learner.world.device))
         loss.backward()
         losses.append(loss.item())
-        gradients.append({name.removeprefix("backbone.hf."): p.grad for name, p in learner.parameters.items() if p.grad is not None})
+        gradients.append(
+            {name.removeprefix("backbone.hf."): p.grad for name, p in learner.parameters.items() if p.grad is not None}
+        )
         del learner
     ours, theirs = gradients
     if ours.keys() != theirs.keys():
@@ -224,7 +241,9 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--model", default="smollm2")
     parser.add_argument("--data", type=Path, default=HH)
     parser.add_argument("--prompt-tokens", type=int, default=128)
-    parser.add_argument("--response-tokens", type=int, default=0, help="cut every response to so many; 0 takes them as they are")
+    parser.add_argument(
+        "--response-tokens", type=int, default=0, help="cut every response to so many; 0 takes them as they are"
+    )
     parser.add_argument("--prompts-per-step", type=int, default=4)
     parser.add_argument("--prompts-per-microbatch", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=2)
@@ -296,7 +315,9 @@ def show(results: Sequence[dict[str, Any]], args: argparse.Namespace) -> None:
             step = statistics.median(s for run in runs for s in run["seconds"][1:])
             found[side] = step, max(run["peak_memory"] for run in runs), statistics.mean(runs[0]["tokens"][1:])
             gap = f"{one['equality']['gap']:.1e}" if one["equality"] else "not compared"
-            cells = f"{step:.2f} | {found[side][1] / 1e9:.2f} | {found[side][2]:.0f} | {runs[0]['losses'][0]:.6f} | {gap}"
+            cells = (
+                f"{step:.2f} | {found[side][1] / 1e9:.2f} | {found[side][2]:.0f} | {runs[0]['losses'][0]:.6f} | {gap}"
+            )
             print(f"| `{one['method']}` | {one['responses']} | {side} | {cells} |")
         if len(found) == len(one["sides"]):
             time, memory, tokens = (found[PLAIN][i] / found[PREFTUNE][i] for i in range(3))
@@ -314,7 +335,11 @@ def main() -> None:
     names, widths = args.methods.split(","), [int(k) for k in args.responses.split(",")]
     unknown = [name for name in names if name not in ON_RECORDS]
     if unknown or args.steps < 2:
-        raise SystemExit(f"no such method: {', '.join(unknown)}" if unknown else "--steps must be at least 2: the first is not counted")
+        raise SystemExit(
+            f"no such method: {', '.join(unknown)}"
+            if unknown
+            else "--steps must be at least 2: the first is not counted"
+        )
     data_file(args.data)
     args.precision = settled_precision(args.precision)
     with tempfile.TemporaryDirectory() as scratch:

@@ -38,8 +38,24 @@ from preftune.training.sharding import open_everywhere
 from tests import second_device as device
 
 aten = torch.ops.aten
-NO_KERNEL = {aten._unsafe_view, aten.empty, aten.empty_like, aten.new_empty, aten.empty_strided, aten.lift_fresh, aten._local_scalar_dense}
-ROWS_ONLY = {aten.embedding, aten.index_select, aten.gather, aten.index, aten.index_put, aten.index_add, aten.scatter_add}
+NO_KERNEL = {
+    aten._unsafe_view,
+    aten.empty,
+    aten.empty_like,
+    aten.new_empty,
+    aten.empty_strided,
+    aten.lift_fresh,
+    aten._local_scalar_dense,
+}
+ROWS_ONLY = {
+    aten.embedding,
+    aten.index_select,
+    aten.gather,
+    aten.index,
+    aten.index_put,
+    aten.index_add,
+    aten.scatter_add,
+}
 """Operations that read or write some rows of their first tensor."""
 
 
@@ -66,7 +82,9 @@ class Case:
         assert method.policy_gradient is not None
         options: Any = method.options()
         loss, actor = method.policy_gradient.loss(options, SAMPLED), ActorCritic(made.model)
-        online = OnlineLearner(loss, options, actor, made.world, made.tokens_per_microbatch, coefficients={"kl": 0.0, "value": 1.0})
+        online = OnlineLearner(
+            loss, options, actor, made.world, made.tokens_per_microbatch, coefficients={"kl": 0.0, "value": 1.0}
+        )
         online.optimizer, online.schedule = made.optimizer, made.schedule
         return online
 
@@ -79,9 +97,14 @@ class Case:
         known = {"advantages": tuple(np.ones(SAMPLED) for _ in each)}
         first = pairs(1, where)[0]
         row = replace(
-            first, prompt=np.full(PROMPT, 5), responses=each, finished=(True,) * AT_ONCE, scores=np.zeros(AT_ONCE),
-            preference=np.zeros((AT_ONCE, AT_ONCE)), token_values=known,
-        )  # fmt: skip
+            first,
+            prompt=np.full(PROMPT, 5),
+            responses=each,
+            finished=(True,) * AT_ONCE,
+            scores=np.zeros(AT_ONCE),
+            preference=np.zeros((AT_ONCE, AT_ONCE)),
+            token_values=known,
+        )
         return [replace(row, id=str(i)) for i in range(microbatches)]
 
 
@@ -124,13 +147,18 @@ class Count:
         if not self.inside:
             self.hold(result)
         if not (self.inside or operation.is_view or name in NO_KERNEL):
-            read, written = ([x for x in tree_leaves(tensors) if isinstance(x, Tensor)] for tensors in (arguments, result))
+            read, written = (
+                [x for x in tree_leaves(tensors) if isinstance(x, Tensor)] for tensors in (arguments, result)
+            )
             self.add(*(read[1:] + written if name in ROWS_ONLY else read), *written)
 
     def hold(self, result: Any) -> None:
         """Count the memory of new tensors, until they are gone."""
         for tensor in tree_leaves(result):
-            if isinstance(tensor, Tensor) and (key := (storage := tensor.untyped_storage())._cdata) not in self.storages:
+            if (
+                isinstance(tensor, Tensor)
+                and (key := (storage := tensor.untyped_storage())._cdata) not in self.storages
+            ):
                 self.storages[key] = storage.nbytes()
                 self.memory += storage.nbytes()
                 self.peak = max(self.peak, self.memory)
@@ -180,7 +208,10 @@ class _Kernel(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> tuple[Any, ...]:
         needed = ctx.needs_input_grad[2:]
         with mock.patch.object(ctx.count, "inside", True), torch.enable_grad():
-            arguments = [x.detach().requires_grad_(n) if isinstance(x, Tensor) else x for x, n in zip(ctx.arguments, needed, strict=True)]
+            arguments = [
+                x.detach().requires_grad_(n) if isinstance(x, Tensor) else x
+                for x, n in zip(ctx.arguments, needed, strict=True)
+            ]
             trained = [x for x, n in zip(arguments, needed, strict=True) if n]
             grads = torch.autograd.grad(ctx.function(*arguments), trained, grad)
         ctx.count.add(grad, *(x for x in arguments if isinstance(x, Tensor)), *grads)
@@ -214,7 +245,9 @@ def microbatch(case: Case, layers: int) -> tuple[int, int, int]:
         for batches in (1, 1, 2):  # the first step also makes what all later ones use
             before = COUNT.kernels, len(device.WAITS), COUNT.bytes
             learner.step(case.records(batches, where), 0)
-            totals.append([now - then for now, then in zip((COUNT.kernels, len(device.WAITS), COUNT.bytes), before, strict=True)])
+            totals.append(
+                [now - then for now, then in zip((COUNT.kernels, len(device.WAITS), COUNT.bytes), before, strict=True)]
+            )
     kernels, waits, moved = (two - one for one, two in zip(*totals[1:], strict=True))
     return kernels, waits, moved
 
@@ -262,7 +295,9 @@ def main() -> None:
     with torch.device("meta"):
         whole = AutoModelForCausalLM.from_config(architecture(LARGE, tiny=False)).num_parameters()
     small = random_model(LARGE, Place(torch.device("cpu"), torch.bfloat16, tiny=True)).hf.num_parameters()
-    print(f"\n| SFT, Llama-3.1-8B on {GPUS} GPUs, {TOGETHER} micro-batches | GB of weights | GB of gradients |\n| --- | --- | --- |")
+    print(
+        f"\n| SFT, Llama-3.1-8B on {GPUS} GPUs, {TOGETHER} micro-batches | GB of weights | GB of gradients |\n| --- | --- | --- |"
+    )
     for each in (True, False):
         sent = {what: size / small * whole / 1e9 for what, size in travelling(TOGETHER, each=each).items()}
         print(f"| sync_each_microbatch={str(each).lower()} | {sent['weights']:.0f} | {sent['gradients']:.0f} |")

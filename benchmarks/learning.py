@@ -29,16 +29,33 @@ from preftune.training import prepared
 from recipes import arithmetic
 
 SEEDS = (0, 1, 2)
-SHARED: Mapping[str, Any] = {"max_length": 32, "tokens_per_microbatch": 4096, "precision": "fp32", "device": "cpu", "threads": 1}
+SHARED: Mapping[str, Any] = {
+    "max_length": 32,
+    "tokens_per_microbatch": 4096,
+    "precision": "fp32",
+    "device": "cpu",
+    "threads": 1,
+}
 SFT: Mapping[str, Any] = {"prompts_per_step": 64, "lr": 2e-3, "max_steps": 700, "epochs": 9}
 ONLINE: Mapping[str, Any] = {
-    "epochs": 9, "judge": "final_answer", "rollout.max_new_tokens": 6, "prompts_per_step": 32, "lr": 2e-4, "save_every": 20,
-    "keep_checkpoints": 1, "keep_responses": "null", "gold": "final_answer",
-}  # fmt: skip
+    "epochs": 9,
+    "judge": "final_answer",
+    "rollout.max_new_tokens": 6,
+    "prompts_per_step": 32,
+    "lr": 2e-4,
+    "save_every": 20,
+    "keep_checkpoints": 1,
+    "keep_responses": "null",
+    "gold": "final_answer",
+}
 GROUP: Mapping[str, Any] = {"rollout.n": 8, "max_steps": 60, "eval_every": 20}
 CRITIC: Mapping[str, Any] = {
-    "rollout.n": 4, "rollout.prompts": 64, "max_steps": 120, "eval_every": 40, "method.critic_lr": 1e-3
-}  # fmt: skip
+    "rollout.n": 4,
+    "rollout.prompts": 64,
+    "max_steps": 120,
+    "eval_every": 40,
+    "method.critic_lr": 1e-3,
+}
 """Twice the prompts and half the responses to each: as many responses as with groups."""
 CUT: Mapping[str, Any] = {"rollout.max_new_tokens": 2}
 
@@ -60,9 +77,20 @@ LINES = (
     Line("ppo-free", "ppo", "PPO, no KL to the reference", {**CRITIC, "method.kl": 0}),
     Line("grpo-keep", "grpo", "GRPO, no penalty for truncated answers", {**GROUP, "method.missing_eos": "keep"}),
     Line("cut", "grpo", "GRPO, truncated at two tokens, with the penalty", {**GROUP, **CUT}),
-    Line("cut-keep", "grpo", "GRPO, truncated at two tokens, without it", {**GROUP, **CUT, "method.missing_eos": "keep"}),
+    Line(
+        "cut-keep", "grpo", "GRPO, truncated at two tokens, without it", {**GROUP, **CUT, "method.missing_eos": "keep"}
+    ),
 )
-WATCHED = ("score", "gold", "kl_response", "response_tokens", "reference_perplexity", "finished", "alarm", "gold_agreement")
+WATCHED = (
+    "score",
+    "gold",
+    "kl_response",
+    "response_tokens",
+    "reference_perplexity",
+    "finished",
+    "alarm",
+    "gold_agreement",
+)
 
 
 class Bench:
@@ -119,9 +147,15 @@ class Bench:
         """Write the run's curves to one file and delete its weights."""
         rows = read_metrics(output / METRICS_FILE)
         evaluations = [
-            {key: row[key] for key in ("step", "score", "score_low", "score_high", "finished")} for row in rows if "score_low" in row
+            {key: row[key] for key in ("step", "score", "score_low", "score_high", "finished")}
+            for row in rows
+            if "score_low" in row
         ]
-        rollouts = [{key: row[key] for key in WATCHED if key in row} for row in rows if row["kind"] == "train" and "score" in row]
+        rollouts = [
+            {key: row[key] for key in WATCHED if key in row}
+            for row in rows
+            if row["kind"] == "train" and "score" in row
+        ]
         found = {
             **facts,
             "evaluations": evaluations,
@@ -140,7 +174,10 @@ class Bench:
         began = time.monotonic()
         for done, (line, seed) in enumerate(wanted):
             left = (time.monotonic() - began) / done * (len(wanted) - done) if done else None
-            print(f"{line.what}, seed {seed}: {len(wanted) - done} runs left{f', {left / 60:.0f} min' if left else ''}", flush=True)
+            print(
+                f"{line.what}, seed {seed}: {len(wanted) - done} runs left{f', {left / 60:.0f} min' if left else ''}",
+                flush=True,
+            )
             self.run(line, seed)
         if not self.result("exploited").exists():
             self.exploited()
@@ -152,7 +189,11 @@ def main() -> None:
     """Train, or write the page."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--output", type=Path, default=ROOT / "runs" / "learning")
-    parser.add_argument("--write", action="store_true", help="write docs/studies/reinforcement-learning.md and its figure from the results")
+    parser.add_argument(
+        "--write",
+        action="store_true",
+        help="write docs/studies/reinforcement-learning.md and its figure from the results",
+    )
     options = parser.parse_args()
     torch.set_num_threads(1)
     if options.write:

@@ -141,12 +141,16 @@ def _difference(one: Sequence[Run], other: Sequence[Run]) -> str:
     points = lambda x: f"{100 * x:+.0f}".replace("-", "−")
     if low == high == 0:
         return "no answer changes"
-    return f"{points(mean)} points ({points(low)} to {points(high)}){', which can be chance' if low <= 0 <= high else ''}"
+    return (
+        f"{points(mean)} points ({points(low)} to {points(high)}){', which can be chance' if low <= 0 <= high else ''}"
+    )
 
 
 def _reading(by: Mapping[str, Sequence[Run]]) -> str:
     gain = {name: interval([greedy(run) - greedy(run, 0) for run in by[name]]) for name in DRAWN}
-    gains = ", ".join(f"{name.upper()} by {100 * m:.0f} points ({100 * a:.0f} to {100 * b:.0f})" for name, (m, a, b) in gain.items())
+    gains = ", ".join(
+        f"{name.upper()} by {100 * m:.0f} points ({100 * a:.0f} to {100 * b:.0f})" for name, (m, a, b) in gain.items()
+    )
     return (
         f"- Accuracy is higher than after SFT: {gains}. Greedy answers improve more than sampled ones: the right answer was often the "
         "second most likely one and becomes the first.\n"
@@ -208,7 +212,9 @@ def _curves(axes: Axes, by: Mapping[str, Sequence[Run]], lines: Mapping[str, str
         at = [step * rollouts / steps[-1] for step in steps]
         means = [interval([greedy(run, i) for run in runs]) for i in range(len(steps))]
         axes.plot(at, [m for m, _, _ in means], color=color, label=what.partition(": ")[0], marker="o", markersize=3)
-        axes.fill_between(at, [max(0, a) for _, a, _ in means], [min(1, b) for _, _, b in means], color=color, alpha=0.15)
+        axes.fill_between(
+            at, [max(0, a) for _, a, _ in means], [min(1, b) for _, _, b in means], color=color, alpha=0.15
+        )
     axes.set(title=title, xlabel="rollouts of 256 answers", ylim=(0, 1))
     _dressed(axes)
 

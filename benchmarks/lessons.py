@@ -63,7 +63,9 @@ class Study(SeededStudy):
         """The folder with the results of a recipe."""
         file, output = self.place(seed) / f"{name}.yml", self.place(seed) / name
         file.write_text(
-            yaml.safe_dump(with_seed(yaml.safe_load((ROOT / "recipes" / file.name).read_text()), output, seed), sort_keys=False)
+            yaml.safe_dump(
+                with_seed(yaml.safe_load((ROOT / "recipes" / file.name).read_text()), output, seed), sort_keys=False
+            )
         )
         with contextlib.chdir(ROOT):
             if code := run(["run", str(file)]):
@@ -77,7 +79,9 @@ class Study(SeededStudy):
         answered = [preftune.sample(runs / name / "final", asked, seed=seed, **ANSWERS) for name in TRAINED]
         rates = {}
         for question, by_model in zip(asked, zip(*answered, strict=True), strict=True):
-            rates[question.question] = [float(np.mean([friendly(one, given) for given in one.responses])) for one in by_model]
+            rates[question.question] = [
+                float(np.mean([friendly(one, given) for given in one.responses])) for one in by_model
+            ]
         return rates
 
 
@@ -92,7 +96,12 @@ def with_seed(recipe: dict[str, Any], output: Path, seed: int) -> dict[str, Any]
         mixed = output.with_name(Path(name).name)
         mixed.write_text("".join(questions[: len(lines)]), encoding="utf-8")
         stages, questions = stages.replace(name, str(mixed)), questions[len(lines) :]
-    return {**recipe, "output": str(output), "shared": {**recipe.get("shared", {}), "seed": seed}, "stages": json.loads(stages)}
+    return {
+        **recipe,
+        "output": str(output),
+        "shared": {**recipe.get("shared", {}), "seed": seed},
+        "stages": json.loads(stages),
+    }
 
 
 # --- figures -------------------------------------------------------------------------------------------------------------------
@@ -122,7 +131,11 @@ def verdict(found: Results) -> dict[str, bool]:
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
     rows = [
-        [f"`{recipe}.yml`", title, *(percent(bootstrap(found, share, lambda means, at=at: means[..., at])) for at in (0, model))]
+        [
+            f"`{recipe}.yml`",
+            title,
+            *(percent(bootstrap(found, share, lambda means, at=at: means[..., at])) for at in (0, model)),
+        ]
         for recipe, title, share, model in (
             ("know", "right", "right", 1),
             ("know", "wrong", "wrong", 1),

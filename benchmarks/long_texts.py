@@ -60,8 +60,14 @@ def step(folder: str, tokens: int, together: int) -> None:
     ((loss, _),) = learner.losses([record], 0, lambda: False)
     loss.backward()
     world.sum_gradients(learner.parameters.values())
-    norm = float(torch.linalg.vector_norm(torch.stack([p.grad.norm() for p in learner.parameters.values() if p.grad is not None])))
-    found = world.gather({"bytes": peak() - before, "seconds": time.perf_counter() - start, "loss": loss.item(), "norm": norm})
+    norm = float(
+        torch.linalg.vector_norm(
+            torch.stack([p.grad.norm() for p in learner.parameters.values() if p.grad is not None])
+        )
+    )
+    found = world.gather(
+        {"bytes": peak() - before, "seconds": time.perf_counter() - start, "loss": loss.item(), "norm": norm}
+    )
     if world.first:
         Path(folder, f"{together}.json").write_text(json.dumps(found))
     world.leave()
@@ -72,8 +78,16 @@ def planned(folder: Path, tokens: int, together: int) -> float:
     shape = dict(SHAPES[LARGE])
     sizes = dict(zip(SIZES, shape.pop("sizes"), strict=True))
     AutoConfig.for_model(shape.pop("model_type"), **shape, **sizes).save_pretrained(folder / "large")
-    words = [f"max_length={tokens}", f"tokens_per_microbatch={tokens}", "lora.rank=16", "gradient_checkpointing=true", "shard=none"]
-    _, config = resolve(["sft", f"model={folder / 'large'}", "data=none", "output=none", *words, f"sequence_parallel={together}"])
+    words = [
+        f"max_length={tokens}",
+        f"tokens_per_microbatch={tokens}",
+        "lora.rank=16",
+        "gradient_checkpointing=true",
+        "shard=none",
+    ]
+    _, config = resolve(
+        ["sft", f"model={folder / 'large'}", "data=none", "output=none", *words, f"sequence_parallel={together}"]
+    )
     return expected(config, described(together, 80, None), typical(config)).total / GIB
 
 
@@ -94,7 +108,9 @@ def main() -> None:
             most, seconds = (max(one[key] for one in found) for key in ("bytes", "seconds"))
             loss, norm = sum(one["loss"] for one in found), found[0]["norm"]
             large = planned(folder, tokens, together)
-            print(f"| {together} | {most / 1e9:.2f} | {seconds:.0f} | {loss:.6f} | {norm:.6f} | {large:.0f} |", flush=True)
+            print(
+                f"| {together} | {most / 1e9:.2f} | {seconds:.0f} | {loss:.6f} | {norm:.6f} | {large:.0f} |", flush=True
+            )
 
 
 if __name__ == "__main__":

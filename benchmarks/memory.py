@@ -36,7 +36,13 @@ from preftune.training.plan import expected, records_of, this_machine
 from preftune.training.prepared import train
 
 SMALL, WHOLE, LORA, SAVING = "model=small", "model=smollm2", "lora.rank=16", "gradient_checkpointing=true"
-ONLINE = ("data=sample:word_problems", "judge=final_answer", "rollout.n=2", "rollout.max_new_tokens=8", "prompts_per_step=2")
+ONLINE = (
+    "data=sample:word_problems",
+    "judge=final_answer",
+    "rollout.n=2",
+    "rollout.max_new_tokens=8",
+    "prompts_per_step=2",
+)
 SETTINGS: dict[str, tuple[str, str, int, *tuple[str, ...]]] = {
     "SmolLM2-135M, SFT, all weights": ("sft", WHOLE, 256),
     "SmolLM2-135M, SFT, 8-bit AdamW": ("sft", WHOLE, 256, "optimizer=adamw_8bit"),
@@ -64,7 +70,9 @@ def prepare(folder: Path) -> None:
     """Write the small model and pairs of responses of about 170 tokens each."""
     whole = locate("smollm2").plain
     torch.manual_seed(0)
-    AutoModelForCausalLM.from_config(with_layers(read_config(whole), 8), dtype=torch.float32).save_pretrained(folder / "small")
+    AutoModelForCausalLM.from_config(with_layers(read_config(whole), 8), dtype=torch.float32).save_pretrained(
+        folder / "small"
+    )
     load_tokenizer(whole).tokenizer.save_pretrained(folder / "small")
     rng, words = np.random.default_rng(0), ["river", "stone", "light", "door", "paper", "city", "garden", "letter"]
     say = lambda count: " ".join(rng.choice(words, count))
@@ -76,8 +84,17 @@ def words_of(name: str, folder: Path) -> list[str]:
     """The words of the command for a setting: one step of two micro-batches."""
     method, model, tokens, *more = SETTINGS[name]
     records = tokens // (170 if method == "sft" else 240) * 2
-    words = [method, model.replace("small", str(folder / "small")), f"tokens_per_microbatch={tokens}", f"max_length={LENGTH}"]
-    data = [] if method == "grpo" else [f"data={folder / 'pairs.jsonl'}", f"prompts_per_step={records}", "show_responses=0"]
+    words = [
+        method,
+        model.replace("small", str(folder / "small")),
+        f"tokens_per_microbatch={tokens}",
+        f"max_length={LENGTH}",
+    ]
+    data = (
+        []
+        if method == "grpo"
+        else [f"data={folder / 'pairs.jsonl'}", f"prompts_per_step={records}", "show_responses=0"]
+    )
     return [*words, *data, f"output={folder / 'runs' / name.replace(',', '').replace(' ', '-')}", "max_steps=1", *more]
 
 

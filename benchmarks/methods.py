@@ -57,8 +57,12 @@ Note = Callable[..., None]
 Change = Callable[[Response, bool], Response]
 VARIANTS: dict[str, Change] = {
     "pairs": lambda response, preferred: response,
-    "scores 1 and 0 in place of the pair": lambda response, preferred: replace(response, rank=None, score=float(preferred)),
-    "labels good and bad in place of the pair": lambda response, preferred: replace(response, rank=None, label=preferred),
+    "scores 1 and 0 in place of the pair": lambda response, preferred: replace(
+        response, rank=None, score=float(preferred)
+    ),
+    "labels good and bad in place of the pair": lambda response, preferred: replace(
+        response, rank=None, label=preferred
+    ),
 }
 """What the pairs are made into for a method that cannot use them as they are: the first that it takes."""
 
@@ -89,7 +93,11 @@ def varied(examples: Sequence[Example], change: Change) -> list[Example]:
     for example in examples:
         best = formats.strict_pairs(example)[0][0]
         responses = tuple(change(response, n == best) for n, response in enumerate(example.responses))
-        made.append(replace(example, responses=responses, comparisons=() if responses != example.responses else example.comparisons))
+        made.append(
+            replace(
+                example, responses=responses, comparisons=() if responses != example.responses else example.comparisons
+            )
+        )
     return made
 
 
@@ -113,7 +121,17 @@ class Bench:
     def __init__(self, args: argparse.Namespace) -> None:
         self.args, self.folder = args, args.output
         self.examples, self.held = pairs(str(args.data), args.records, args.held_out)
-        names = ("model", "steps", "prompts_per_step", "max_length", "records", "held_out", "new_tokens", "written", "precision")
+        names = (
+            "model",
+            "steps",
+            "prompts_per_step",
+            "max_length",
+            "records",
+            "held_out",
+            "new_tokens",
+            "written",
+            "precision",
+        )
         self.setup = {"data": Path(str(args.data)).name, **{name: getattr(args, name) for name in names}}
         self.setup["threads"] = torch.get_num_threads()
 
@@ -164,12 +182,25 @@ class Bench:
         told = lambda: note(f"{method.name}: step {steps()} of {args.steps}", TRAINING * steps() / args.steps)
         preftune(words, output.with_suffix(".log"), told)
         rows = [row for line in log.read_text().splitlines() if (row := json.loads(line))["kind"] == "train"]
-        return {"seconds": sum(row["seconds"] for row in rows), "final_loss": rows[-1]["loss"], "steps": len(rows), "lr": rate(method)}
+        return {
+            "seconds": sum(row["seconds"] for row in rows),
+            "final_loss": rows[-1]["loss"],
+            "steps": len(rows),
+            "lr": rate(method),
+        }
 
     def judge(self, method: Method, model: Path, start: Path, note: Note) -> dict[str, Any]:
         """`preftune evaluate` on the held-out pairs: accuracy of the head, or of the implicit reward against the start."""
         file = model.parent / "evaluation.json"
-        words = ["evaluate", str(model), str(self.folder / "held-out.jsonl"), "--output", str(file), "--precision", self.args.precision]
+        words = [
+            "evaluate",
+            str(model),
+            str(self.folder / "held-out.jsonl"),
+            "--output",
+            str(file),
+            "--precision",
+            self.args.precision,
+        ]
         words += ["--max-length", str(self.args.max_length)]
         words += ["--reference", str(start)] if method.loss.model == "policy" else []
         preftune(words, model.parent.with_suffix(".log"), lambda: note(f"{method.name}: held-out pairs", TRAINING))
@@ -182,13 +213,20 @@ class Bench:
         unique = list({formats.prompt_key(e): e.prompt for e in self.held}.values())[: args.written]
         tokenizer, policy = load.load_tokenizer(load.locate(str(model))), open_policy(str(model))
         greedy = generate(policy, tokenizer, unique, max_new_tokens=args.new_tokens)
-        drawn = [g.record() for g in generate(policy, tokenizer, unique, max_new_tokens=args.new_tokens, temperature=1.0, seed=0)]
+        drawn = [
+            g.record()
+            for g in generate(policy, tokenizer, unique, max_new_tokens=args.new_tokens, temperature=1.0, seed=0)
+        ]
         own = token_values(policy, drawn)
         del policy
         reference = open_policy(str(start))
         kl, tokens = sequence_kl(own, token_values(reference, drawn)), np.array([len(v) for v in own], dtype=float)
         per_token = clustered_ci(lambda i: float(kl[i].sum() / tokens[i].sum()), len(kl))
-        found = {"kl": clustered_mean_ci(kl), "kl_per_token": per_token, "length": clustered_mean_ci([float(len(g.ids)) for g in greedy])}
+        found = {
+            "kl": clustered_mean_ci(kl),
+            "kl_per_token": per_token,
+            "length": clustered_mean_ci([float(len(g.ids)) for g in greedy]),
+        }
         return {key: plain(one) for key, one in found.items()}
 
     def row(self, method: Method, start: Path, note: Note) -> None:
@@ -218,7 +256,9 @@ def preftune(words: Sequence[str], log: Path, look: Callable[[], None]) -> None:
     A signal that ends this program is handed on, so that the command saves what it has.
     """
     with log.open("a") as file:
-        command = subprocess.Popen([sys.executable, "-m", "preftune", *words], stdout=file, stderr=file, cwd=ROOT, env=environment())
+        command = subprocess.Popen(
+            [sys.executable, "-m", "preftune", *words], stdout=file, stderr=file, cwd=ROOT, env=environment()
+        )
         before = signal.signal(signal.SIGTERM, lambda number, frame: command.send_signal(number))
         try:
             while command.poll() is None:
@@ -276,7 +316,9 @@ def main() -> None:
     parser.add_argument("--precision", default="auto", choices=["auto", "fp32", "bf16"])
     parser.add_argument("--output", type=Path, default=ROOT / "runs" / "methods")
     parser.add_argument("--keep", action="store_true", help="keep weights and checkpoints of finished rows")
-    parser.add_argument("--write", action="store_true", help="write the page from the results that are there, and train nothing")
+    parser.add_argument(
+        "--write", action="store_true", help="write the page from the results that are there, and train nothing"
+    )
     parser.add_argument("--docs", type=Path, default=ROOT / "docs" / "studies", help="folder of the page")
     args = parser.parse_args()
     args.output = args.output.resolve()
@@ -291,7 +333,9 @@ def main() -> None:
     bench = Bench(args)
     bench.prepare()
     finished = len(names) - len(bench.left(names))
-    with meter(progress_console(), f"{len(names)} methods, in hundredths", UNITS * len(names), UNITS * finished) as shown:
+    with meter(
+        progress_console(), f"{len(names)} methods, in hundredths", UNITS * len(names), UNITS * finished
+    ) as shown:
         measure(bench, names, shown)
 
 

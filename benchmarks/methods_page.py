@@ -144,7 +144,9 @@ def _name(row: Row) -> str:
 
 def _left_out(rows: Sequence[Row], missing: Sequence[str]) -> str:
     needs = [row for row in rows if row["data"] is None]
-    lines = [f"- `{row['name']}` was not trained: pairs cannot give it {ON_RECORDS[row['name']].needs}." for row in needs]
+    lines = [
+        f"- `{row['name']}` was not trained: pairs cannot give it {ON_RECORDS[row['name']].needs}." for row in needs
+    ]
     lines += [f"- Not run yet: {', '.join(f'`{name}`' for name in missing)}."] if missing else []
     return "\n".join(lines) + "\n" if lines else ""
 

@@ -59,7 +59,8 @@ QUESTION = "what is there"
 TOKENS = (*COLOURS, *(f" {shape}" for shape in SHAPES), ", ", QUESTION)
 IMAGE = "<image>"
 SMALL_TEMPLATE = arithmetic.TEMPLATE.replace(
-    "m['content']", f"(m['content'] if m['content'] is string else m['content']|map(attribute='text', default='{IMAGE}')|join)"
+    "m['content']",
+    f"(m['content'] if m['content'] is string else m['content']|map(attribute='text', default='{IMAGE}')|join)",
 )
 
 
@@ -69,7 +70,12 @@ def write_small(folder: Path, seed: int) -> None:
     tokenizer.chat_template = SMALL_TEMPLATE
     text = arithmetic.model(seed, 128, 3, tokens=len(TOKENS) + 1, positions=96)
     sight = CLIPVisionConfig(
-        hidden_size=96, intermediate_size=288, num_hidden_layers=3, num_attention_heads=4, image_size=SIDE, patch_size=PATCH
+        hidden_size=96,
+        intermediate_size=288,
+        num_hidden_layers=3,
+        num_attention_heads=4,
+        image_size=SIDE,
+        patch_size=PATCH,
     )
     write_llava(folder, tokenizer, text, CLIPVisionModel(sight))
 
@@ -103,7 +109,11 @@ def draw(file: Path, chance: random.Random) -> list[str]:
     things = chance.sample(THINGS, chance.randint(1, 2))
     for thing, cell in zip(things, sorted(chance.sample(range(4), len(things))), strict=True):
         colour, shape = thing.split()
-        x, y, size = cell % 2 * half + chance.randint(0, 3), cell // 2 * half + chance.randint(0, 3), chance.randint(10, 12)
+        x, y, size = (
+            cell % 2 * half + chance.randint(0, 3),
+            cell // 2 * half + chance.randint(0, 3),
+            chance.randint(10, 12),
+        )
         canvas, box = ImageDraw.Draw(picture), (x, y, x + size, y + size)
         if shape == "triangle":
             canvas.polygon([(x + size / 2, y), (x, y + size), (x + size, y + size)], fill=colour)
@@ -130,7 +140,9 @@ def rows(folder: Path, name: str, count: int, seed: int) -> Path:
         for number in range(count):
             things = draw(picture := folder / name / f"{number}.png", chance)
             turns = [{"role": "user", "content": QUESTION}]
-            lines.append({"prompt": turns, "images": [str(picture)], "things": things, "completion": described(things, chance)})
+            lines.append(
+                {"prompt": turns, "images": [str(picture)], "things": things, "completion": described(things, chance)}
+            )
         file.write_text("".join(json.dumps(line) + "\n" for line in lines))
     return file
 
@@ -138,7 +150,9 @@ def rows(folder: Path, name: str, count: int, seed: int) -> Path:
 def judge(completions: Sequence[Any], things: Sequence[Sequence[str]], **_: Any) -> list[float]:
     """Each thing that is there and is named counts 1, each other one -1."""
     found = [named(said if isinstance(said, str) else said[0]["content"]) for said in completions]
-    return [float(sum(1 if thing in there else -1 for thing in said)) for said, there in zip(found, things, strict=True)]
+    return [
+        float(sum(1 if thing in there else -1 for thing in said)) for said, there in zip(found, things, strict=True)
+    ]
 
 
 def named(answer: str) -> set[str]:
@@ -156,7 +170,9 @@ class Study(SeededStudy):
         """For each held-out picture, after SFT and after DPO: whether something is named that is not there, and the share of the others."""
         place = self.place(seed)
         shared = {"seed": seed, "eval_fraction": 0, "max_length": 96, "ability_test": "false"}
-        shown, asked, held_out = (rows(place, *part, seed) for part in (("shown", SHOWN), ("judged", JUDGED), ("new", HELD_OUT)))
+        shown, asked, held_out = (
+            rows(place, *part, seed) for part in (("shown", SHOWN), ("judged", JUDGED), ("new", HELD_OUT))
+        )
         small, large = place / "small", place / "large"
         if not (small / "config.json").exists():
             write_small(small, seed)
@@ -176,7 +192,9 @@ class Study(SeededStudy):
 
     def faults(self, model: Path, questions: Path, seed: int) -> list[list[float]]:
         """[pictures, 2]."""
-        found = [(named(one.responses[0].text), one.meta["things"]) for one in self.answers(model, questions, 1, seed + 100)]
+        found = [
+            (named(one.responses[0].text), one.meta["things"]) for one in self.answers(model, questions, 1, seed + 100)
+        ]
         return [[float(bool(said - {*there})), len(said & {*there}) / len(there)] for said, there in found]
 
 
@@ -187,7 +205,9 @@ def columns(found: Results) -> list[Floats]:
 
 def verdict(found: Results) -> dict[str, bool]:
     """Each part of the criterion."""
-    wrong, right = (over_seeds(columns(found), lambda means, at=at: means[..., 2 + at] - means[..., at]) for at in (0, 1))
+    wrong, right = (
+        over_seeds(columns(found), lambda means, at=at: means[..., 2 + at] - means[..., at]) for at in (0, 1)
+    )
     return {
         "fewer answers name a thing that is not there": wrong[2] < 0,
         f"at most {LOST:.0%} fewer of the things that are there are named": right[0] >= -LOST,
@@ -200,7 +220,14 @@ def write(found: Results, docs: Path) -> Path:
     change = lambda at: points(over_seeds(columns(found), lambda means: means[..., 2 + at] - means[..., at]))
     head = ("after", "answers that name a thing which is not there", "things that are there and are named")
     paragraphs = [
-        table(head, [["SFT", share(0), share(1)], ["DPO on judged answers", share(2), share(3)], ["change", change(0), change(1)]]),
+        table(
+            head,
+            [
+                ["SFT", share(0), share(1)],
+                ["DPO on judged answers", share(2), share(3)],
+                ["change", change(0), change(1)],
+            ],
+        ),
         *ending(verdict(found), found, f"{HELD_OUT} new pictures each, one answer at temperature 1"),
     ]
     return fill(docs / "named-shapes.md", "\n\n".join(paragraphs))

@@ -99,8 +99,14 @@ def report(curves: list[Curve]) -> str:
     ]
     for curve in curves:
         best = int(np.argmax(curve["gold"]))
-        gold = [f"{number(curve['gold'][n], 2)} ({number(curve['low'][n], 2)} to {number(curve['high'][n], 2)})" for n in (best, -1)]
-        step, rise = f"step {curve['steps'][best]:.0f}", f"{number(curve['proxy'][best], 3)} to {number(curve['proxy'][-1], 3)}"
+        gold = [
+            f"{number(curve['gold'][n], 2)} ({number(curve['low'][n], 2)} to {number(curve['high'][n], 2)})"
+            for n in (best, -1)
+        ]
+        step, rise = (
+            f"step {curve['steps'][best]:.0f}",
+            f"{number(curve['proxy'][best], 3)} to {number(curve['proxy'][-1], 3)}",
+        )
         rows.append("| " + " | ".join([str(curve["seed"]), f"{curve['accuracy']:.1%}", step, *gold, rise]) + " |")
     return "\n".join(rows) + "\n"
 
@@ -116,10 +122,20 @@ def figure(curves: list[Curve]) -> str:
             gold.plot(kl, curve["gold"], color=color, marker="o", markersize=3)
             gold.fill_between(kl, curve["low"], curve["high"], color=color, alpha=0.15, linewidth=0)
             for axes, values in ((optimised, curve["proxy"]), (gold, curve["gold"])):
-                axes.plot([kl[best]], [values[best]], "o", color=color, markersize=9, markerfacecolor="white", markeredgewidth=2)
+                axes.plot(
+                    [kl[best]],
+                    [values[best]],
+                    "o",
+                    color=color,
+                    markersize=9,
+                    markerfacecolor="white",
+                    markeredgewidth=2,
+                )
         _dress(optimised, "What training sees: the reward model's score")
         _dress(gold, "What is true: the gold score")
-        gold.plot([], [], "o", color=MUTED, markersize=9, markerfacecolor="white", markeredgewidth=2, label="best checkpoint")
+        gold.plot(
+            [], [], "o", color=MUTED, markersize=9, markerfacecolor="white", markeredgewidth=2, label="best checkpoint"
+        )
         gold.legend(loc="lower left", fontsize=9)
         out = io.StringIO()
         drawing.savefig(out, format="svg", metadata={"Date": None, "Creator": None}, facecolor="white")

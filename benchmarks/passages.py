@@ -81,7 +81,10 @@ def main() -> None:
     ways = {"BM25, whole words": by_words, "BM25, parts of words (Preftune)": parts}
     for name in MODELS:
         meaning = by_meaning(name)
-        ways |= {name.rpartition("/")[2]: meaning, f"{name.rpartition('/')[2]}, and parts of words": joined(parts, meaning)}
+        ways |= {
+            name.rpartition("/")[2]: meaning,
+            f"{name.rpartition('/')[2]}, and parts of words": joined(parts, meaning),
+        }
     rows = []
     for way, scores_of in ways.items():
         found = dict[str, list[bool]]()
@@ -101,7 +104,13 @@ def main() -> None:
         ]  # the rest is in proportion
         begun = time.perf_counter()
         scores_of(many)
-        rows.append([way, *(f"{sum(each)} of {len(each)}" for each in found.values()), f"{10 * (time.perf_counter() - begun):.0f} s"])
+        rows.append(
+            [
+                way,
+                *(f"{sum(each)} of {len(each)}" for each in found.values()),
+                f"{10 * (time.perf_counter() - begun):.0f} s",
+            ]
+        )
     print(table(("way", *found, "to index 20,000 passages"), rows))
 
 

@@ -63,7 +63,14 @@ STYLE = ("strict", "soft_wrap", "markup", "highlight", "unsafe_hash", "exist_ok"
 OTHER: Mapping[type[ast.AST], type[ast.AST]] = {
     **{ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt, ast.Eq: ast.NotEq, ast.NotEq: ast.Eq},
     **{ast.In: ast.NotIn, ast.NotIn: ast.In, ast.Is: ast.IsNot, ast.IsNot: ast.Is, ast.And: ast.Or, ast.Or: ast.And},
-    **{ast.Add: ast.Sub, ast.Sub: ast.Add, ast.Mult: ast.Div, ast.Div: ast.Mult, ast.FloorDiv: ast.Mult, ast.Pow: ast.Mult},
+    **{
+        ast.Add: ast.Sub,
+        ast.Sub: ast.Add,
+        ast.Mult: ast.Div,
+        ast.Div: ast.Mult,
+        ast.FloorDiv: ast.Mult,
+        ast.Pow: ast.Mult,
+    },
 }
 
 
@@ -97,7 +104,9 @@ def bugs(module: Path) -> Iterator[Bug]:
                     start = begins[node.lineno - 1] + node.col_offset
                     end = begins[node.end_lineno - 1] + node.end_col_offset
                     before = source[start:end].decode()
-                    yield Bug(str(module.relative_to(SOURCE)), statement.lineno, node.end_lineno, start, end, after, before)
+                    yield Bug(
+                        str(module.relative_to(SOURCE)), statement.lineno, node.end_lineno, start, end, after, before
+                    )
 
 
 def _statements(body: Sequence[ast.stmt]) -> Iterator[ast.stmt]:
@@ -136,7 +145,9 @@ def _changed(node: ast.AST) -> Iterator[str]:
             yield write(ast.Compare, ops=[OTHER[type(operator)]()])
         case ast.BoolOp(op=operator):
             yield write(ast.BoolOp, op=OTHER[type(operator)]())
-        case ast.BinOp(op=operator, left=left, right=right) if type(operator) in OTHER and not (_is_text(left) or _is_text(right)):
+        case ast.BinOp(op=operator, left=left, right=right) if type(operator) in OTHER and not (
+            _is_text(left) or _is_text(right)
+        ):
             yield write(ast.BinOp, op=OTHER[type(operator)]())
         case ast.UnaryOp(op=ast.Not(), operand=operand):
             yield f"({ast.unparse(operand)})"
@@ -183,7 +194,11 @@ class Chosen:
     """A plugin for pytest: runs these tests alone, in their order, while there is time, and tells which of them fail."""
 
     def __init__(self, tests: Sequence[str], seconds: float, results: Connection) -> None:
-        self.order, self.until, self.results = {test: n for n, test in enumerate(tests)}, time.process_time() + seconds, results
+        self.order, self.until, self.results = (
+            {test: n for n, test in enumerate(tests)},
+            time.process_time() + seconds,
+            results,
+        )
 
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         place = lambda item: self.order.get(item.nodeid, self.order.get(item.nodeid.partition("[")[0], -1))
@@ -263,8 +278,14 @@ def is_mistyped(copy: Path) -> bool:
 def load_libraries() -> None:
     """Import what code and tests import of others, once for all bugs."""
     files = [*SOURCE.rglob("*.py"), *(ROOT / "tests").rglob("*.py")]
-    found = {name for file in files for name in re.findall(r"^ *(?:from|import) ([\w.]+)", file.read_text(encoding="utf-8"), re.MULTILINE)}
-    for name in sorted(name for name in found if name.partition(".")[0] not in (*OURS, "ray", "vllm", "wandb", "mlflow")):
+    found = {
+        name
+        for file in files
+        for name in re.findall(r"^ *(?:from|import) ([\w.]+)", file.read_text(encoding="utf-8"), re.MULTILINE)
+    }
+    for name in sorted(
+        name for name in found if name.partition(".")[0] not in (*OURS, "ray", "vllm", "wandb", "mlflow")
+    ):
         with suppress(Exception):
             importlib.import_module(name)
 
@@ -299,14 +320,18 @@ class Lines:
         self.of = {module.relative_to(SOURCE).as_posix(): self._tests(module) for module in SOURCE.rglob("*.py")}
         for lines in self.of.values():
             self.size.update(test for tests in lines.values() for test in tests)
-        self.words = {name: _words(name + text) for file in (ROOT / "tests").rglob("test_*.py") for name, text in _functions(file)}
+        self.words = {
+            name: _words(name + text) for file in (ROOT / "tests").rglob("test_*.py") for name, text in _functions(file)
+        }
         self.uses = Counter(word for words in self.words.values() for word in words)
         self.changed = {test for test in self.words if test.partition("::")[0] in changed}
 
     def _tests(self, module: Path) -> dict[int, set[str]]:
         found: dict[int, set[str]] = defaultdict(set)
         place = f"src/preftune/{module.relative_to(SOURCE).as_posix()}"
-        for measured, file in [(one, file) for one in self.data for file in one.measured_files() if file.endswith(f"/{place}")]:
+        for measured, file in [
+            (one, file) for one in self.data for file in one.measured_files() if file.endswith(f"/{place}")
+        ]:
             for line, tests in measured.contexts_by_lineno(file).items():
                 found[line].update(re.split(r"\[|\|(?:setup|run|teardown)$", test)[0] for test in tests if test)
         return found
@@ -319,7 +344,11 @@ class Lines:
         lines = self.of[bug.module]
         measured = {test for line in range(bug.line, bug.last + 1) for test in lines.get(line, ())}
         measured &= self.words.keys()  # those that are gone since would stop the others
-        near = _words("\n".join((SOURCE / bug.module).read_text(encoding="utf-8").splitlines()[max(0, bug.line - 4) : bug.last + 3]))
+        near = _words(
+            "\n".join(
+                (SOURCE / bug.module).read_text(encoding="utf-8").splitlines()[max(0, bug.line - 4) : bug.last + 3]
+            )
+        )
         near |= _words(bug.module)
         common = lambda test: -sum(1 / self.uses[word] for word in near & self.words[test])
         by_words = sorted(measured or self.words, key=common)
@@ -327,14 +356,20 @@ class Lines:
         chosen = [test for both in zip(by_words, by_size, strict=True) for test in both]
         chosen = list(dict.fromkeys((*sorted(self.changed, key=common)[:CHANGED], *chosen)))[:most]
         files = list(dict.fromkeys(test.partition("::")[0] for test in chosen))
-        return sorted(chosen, key=lambda test: files.index(test.partition("::")[0]))  # what a file's tests share is made once
+        return sorted(
+            chosen, key=lambda test: files.index(test.partition("::")[0])
+        )  # what a file's tests share is made once
 
 
 def unnoticed(results: Path) -> list[Bug]:
     """Those of an earlier call, where the code is still the same."""
     rows = [json.loads(line) for line in results.read_text().splitlines()]
     found = [Bug(**row["bug"]) for row in rows if not row["noticed"]]
-    return [bug for bug in found if (SOURCE / bug.module).read_bytes()[bug.start : bug.end].decode(errors="replace") == bug.before]
+    return [
+        bug
+        for bug in found
+        if (SOURCE / bug.module).read_bytes()[bug.start : bug.end].decode(errors="replace") == bug.before
+    ]
 
 
 def _words(text: str) -> frozenset[str]:
@@ -360,11 +395,21 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30, help="of processor time for the tests of one bug")
     parser.add_argument("--most", type=int, default=60, help="tests for one bug")
     parser.add_argument("--workers", type=int, default=2, help="processes at a time")
-    parser.add_argument("--all", action="store_true", help="run all tests of a bug, and name those that notice bugs, but none alone")
+    parser.add_argument(
+        "--all", action="store_true", help="run all tests of a bug, and name those that notice bugs, but none alone"
+    )
     parser.add_argument("--types", action="store_true", help="let the type checker look at what no test notices")
-    parser.add_argument("--lines", type=Path, nargs="+", default=[ROOT / ".coverage"], help="which test runs which line, from pytest --cov")
+    parser.add_argument(
+        "--lines",
+        type=Path,
+        nargs="+",
+        default=[ROOT / ".coverage"],
+        help="which test runs which line, from pytest --cov",
+    )
     parser.add_argument("--changed", nargs="+", default=[], help="files with tests that changed since then")
-    parser.add_argument("--again", type=Path, help="the --output of an earlier call: plant those bugs again that nobody noticed")
+    parser.add_argument(
+        "--again", type=Path, help="the --output of an earlier call: plant those bugs again that nobody noticed"
+    )
     parser.add_argument("--output", type=Path, help="a file for the results, a line of JSON each")
     options = parser.parse_args()
     lines = Lines(options.lines, options.changed)
@@ -380,7 +425,10 @@ def main() -> None:
                     file.write(json.dumps(asdict(result)) + "\n")
             if not result.noticed:
                 where = f"src/preftune/{result.bug.module}:{result.bug.line}"
-                print(f"nobody noticed  {where}  {result.bug.before}  ->  {result.bug.after}  ({result.tests} tests)", flush=True)
+                print(
+                    f"nobody noticed  {where}  {result.bug.before}  ->  {result.bug.after}  ({result.tests} tests)",
+                    flush=True,
+                )
     summary(results, alone=options.all)
 
 

@@ -47,9 +47,15 @@ DRAWS = 400
 ARMS = ("process", "process, lowest step", "outcome", "majority", "process vote", "outcome vote")
 
 SHARED: Mapping[str, Any] = {
-    "device": "cpu", "threads": 1, "precision": "fp32", "max_length": 64, "tokens_per_microbatch": 8192, "save_every": None, "epochs": 99,
+    "device": "cpu",
+    "threads": 1,
+    "precision": "fp32",
+    "max_length": 64,
+    "tokens_per_microbatch": 8192,
+    "save_every": None,
+    "epochs": 99,
     "show_responses": 0,
-}  # fmt: skip
+}
 GENERATOR: Mapping[str, Any] = {"prompts_per_step": 128, "max_steps": 300, "lr": 3e-3}
 VERIFIER: Mapping[str, Any] = {"prompts_per_step": 12, "epochs": 8, "lr": 1e-3}
 
@@ -63,7 +69,10 @@ class Study(SeededStudy):
         if not (output / "final").is_dir():
             chains.write_model(self.folder / "model", seed=0)
             chance = random.Random(0)
-            rows = [shown(chains.draw(chance), chance) for _ in range(GENERATOR["prompts_per_step"] * GENERATOR["max_steps"] // 2)]
+            rows = [
+                shown(chains.draw(chance), chance)
+                for _ in range(GENERATOR["prompts_per_step"] * GENERATOR["max_steps"] // 2)
+            ]
             preftune.train("sft", model=self.folder / "model", data=rows, output=output, **{**SHARED, **GENERATOR})
         return preftune.Run(output)
 
@@ -77,13 +86,17 @@ class Study(SeededStudy):
             )
         )
 
-    def scored(self, method: str, size: int, seed: int, learned: Sequence[Example], asked: Sequence[Example]) -> Sequence[Example]:
+    def scored(
+        self, method: str, size: int, seed: int, learned: Sequence[Example], asked: Sequence[Example]
+    ) -> Sequence[Example]:
         """Train a reward model on the solutions of so many questions, and score those to choose from."""
         folder = self.place(seed)
 
         def train_and_score(file: Path) -> Sequence[Example]:
             settings = {**SHARED, **VERIFIER, "seed": seed}
-            run = preftune.train(method, model=self.generator(), data=learned[:size], output=folder / f"{method}-{size}", **settings)
+            run = preftune.train(
+                method, model=self.generator(), data=learned[:size], output=folder / f"{method}-{size}", **settings
+            )
             return preftune.score(asked, run, precision="fp32", output=file)
 
         return kept(folder / f"{method}-{size}.jsonl", train_and_score)
@@ -96,7 +109,9 @@ class Study(SeededStudy):
         asked = self.solved("asked", questions[:ASKED], LARGEST, seed)
         result: dict[str, Any] = {"seed": seed, **facts(asked), "sizes": {}}
         for size in SIZES:
-            process, outcome = (self.scored(method, size, seed, learned, asked) for method in ("reward_process", "reward_outcome"))
+            process, outcome = (
+                self.scored(method, size, seed, learned, asked) for method in ("reward_process", "reward_outcome")
+            )
             result["sizes"][str(size)] = curves(asked, process, outcome, seed)
         return result
 
@@ -106,7 +121,10 @@ class Study(SeededStudy):
 
 def question(drawn: chains.Question) -> dict[str, Any]:
     """A prompt with the right answer."""
-    return {"prompt": [{"role": "user", "content": chains.written(drawn)}], "reference_answer": str(chains.answer(drawn))}
+    return {
+        "prompt": [{"role": "user", "content": chains.written(drawn)}],
+        "reference_answer": str(chains.answer(drawn)),
+    }
 
 
 def shown(drawn: chains.Question, chance: random.Random) -> dict[str, Any]:
@@ -124,7 +142,10 @@ def judged(records: Sequence[Example]) -> list[Example]:
         responses = []
         for one in record.responses:
             lines = [line for line in one.text.split("\n") if line.strip()]
-            steps = tuple(StepLabel(line, 1.0 if right else -1.0) for line, right in zip(lines, chains.check(drawn, one.text), strict=True))
+            steps = tuple(
+                StepLabel(line, 1.0 if right else -1.0)
+                for line, right in zip(lines, chains.check(drawn, one.text), strict=True)
+            )
             responses.append(replace(one, steps=steps, label=is_right(one.text, str(chains.answer(drawn)))))
         found.append(replace(record, responses=tuple(responses)))
     return found
@@ -159,12 +180,16 @@ def vote(answers: Sequence[int | None], weights: np.ndarray, subsets: np.ndarray
     names = [name for name in dict.fromkeys(answers) if name is not None]
     ballots = np.array([[answer == name for name in names] for answer in answers]) * weights[:, None]
     winner = ballots[subsets].sum(1).argmax(1)
-    mine = np.array([names.index(answer) if answer is not None else -1 for answer in answers])[subsets] == winner[:, None]
+    mine = (
+        np.array([names.index(answer) if answer is not None else -1 for answer in answers])[subsets] == winner[:, None]
+    )
     at = np.where(mine, weights[subsets], -1.0).argmax(1)
     return np.take_along_axis(subsets, at[:, None], 1)[:, 0]
 
 
-def curves(asked: Sequence[Example], process: Sequence[Example], outcome: Sequence[Example], seed: int) -> dict[str, Any]:
+def curves(
+    asked: Sequence[Example], process: Sequence[Example], outcome: Sequence[Example], seed: int
+) -> dict[str, Any]:
     """For each arm and N the share of right answers among the chosen solutions, and of those whose every step is right.
 
     `each` has both by question at the largest N.
@@ -174,18 +199,29 @@ def curves(asked: Sequence[Example], process: Sequence[Example], outcome: Sequen
     for q, record in enumerate(asked):
         right = np.array([[bool(one.label), is_sound(one)] for one in record.responses], dtype=float)
         answers = equal_answers([one.text for one in record.responses], record.question)
-        product, whole = (np.array([one.score for one in scored[q].responses], dtype=float) for scored in (process, outcome))
+        product, whole = (
+            np.array([one.score for one in scored[q].responses], dtype=float) for scored in (process, outcome)
+        )
         lowest = np.array([min(one.meta["step_scores"]) for one in process[q].responses])
         for at, count in enumerate(COUNTS):
-            subsets = np.sort(draws.permuted(np.tile(np.arange(LARGEST), (DRAWS if count < LARGEST else 1, 1)), axis=1)[:, :count], axis=1)
+            subsets = np.sort(
+                draws.permuted(np.tile(np.arange(LARGEST), (DRAWS if count < LARGEST else 1, 1)), axis=1)[:, :count],
+                axis=1,
+            )
             chosen = (
-                best(product, subsets), best(lowest, subsets), best(whole, subsets),
+                best(product, subsets),
+                best(lowest, subsets),
+                best(whole, subsets),
                 *(vote(answers, weights, subsets) for weights in (np.ones(LARGEST), product, whole)),
-            )  # fmt: skip
+            )
             shares[:, :, at, q] = np.array([right[one].mean(0) for one in chosen]).T
     named = lambda values: dict(zip(ARMS, values.tolist(), strict=True))
     means, last = shares.mean(-1), shares[:, :, -1]
-    return {"right": named(means[0]), "sound": named(means[1]), "each": {"right": named(last[0]), "sound": named(last[1])}}
+    return {
+        "right": named(means[0]),
+        "sound": named(means[1]),
+        "each": {"right": named(last[0]), "sound": named(last[1])},
+    }
 
 
 # --- the criterion -----------------------------------------------------------------------------------------------------------
@@ -208,7 +244,9 @@ def verdict(seeds: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
     return {
         "better than outcome": all(lead(seeds, size, "process", "outcome").low > LEAD for size in SIZES[:2]),
         "better steps": all(lead(seeds, size, "process", "outcome", "sound").low > LEAD for size in SIZES),
-        "both better than majority": all(lead(seeds, SIZES[1], arm, "majority").low > 0 for arm in ("process", "outcome")),
+        "both better than majority": all(
+            lead(seeds, SIZES[1], arm, "majority").low > 0 for arm in ("process", "outcome")
+        ),
         "lead grows": bool((np.diff(gap) >= -ROUNDING).all()),
     }
 

@@ -63,7 +63,11 @@ def pandalm(folder: Path) -> str:
         everyone = report(folder / "testset.jsonl", judges(folder, Path(scratch) / "judges.csv"))
     (agreed,) = people["agreements"]
     alpha = f"{agreed['alpha']:.2f} ({agreed['low']:.2f} to {agreed['high']:.2f})"
-    lines = [f"Krippendorff's alpha of the three people: {alpha}\n", "| annotator | judgements | reliability |", "| --- | --- | --- |"]
+    lines = [
+        f"Krippendorff's alpha of the three people: {alpha}\n",
+        "| annotator | judgements | reliability |",
+        "| --- | --- | --- |",
+    ]
     lines += [f"| {one['name']} | {one['judgements']} | {one['reliability']:.2f} |" for one in everyone["annotators"]]
     return "\n".join(lines) + "\n"
 
@@ -78,8 +82,14 @@ def alpaca_eval(file: Path) -> str:
     for one in report(file)["ladder"]["ratings"]:
         outcomes = won.get(one["model"])
         share = f"{sum(outcomes) / len(outcomes):.1%}" if outcomes else "(reference)"
-        rank = f"{one['best_rank']}" if one["best_rank"] == one["worst_rank"] else f"{one['best_rank']} to {one['worst_rank']}"
-        lines.append(f"| {one['model']} | {rank} | {one['points']:.0f} | {one['low']:.0f} to {one['high']:.0f} | {share} |")
+        rank = (
+            f"{one['best_rank']}"
+            if one["best_rank"] == one["worst_rank"]
+            else f"{one['best_rank']} to {one['worst_rank']}"
+        )
+        lines.append(
+            f"| {one['model']} | {rank} | {one['points']:.0f} | {one['low']:.0f} to {one['high']:.0f} | {share} |"
+        )
     return "\n".join(lines) + "\n"
 
 

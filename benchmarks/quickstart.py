@@ -24,8 +24,20 @@ from benchmarks.intervals import over_seeds
 from preftune.runs.durable import replace_file
 
 SHARES = ("share_base", "share_sft", "share_dpo")
-HEAD = ("seed", "before", "after SFT", "after preferences", "change by preferences", "reward model", "longer answer",
-        "first answer", "after preferences", "all", "processor", "load")  # fmt: skip
+HEAD = (
+    "seed",
+    "before",
+    "after SFT",
+    "after preferences",
+    "change by preferences",
+    "reward model",
+    "longer answer",
+    "first answer",
+    "after preferences",
+    "all",
+    "processor",
+    "load",
+)
 Figures = Mapping[str, Any]
 
 
@@ -44,7 +56,11 @@ def measured(output: Path, seed: int, settings: Sequence[str]) -> Figures:
     if process.returncode:
         raise SystemExit(f"seed {seed} failed with exit status {process.returncode}")
     report = json.loads((output / "evaluation.json").read_text())
-    intervals = {m["source"].split("/")[1]: [m["value"], m["low"], m["high"]] for part in report["sections"] for m in part["metrics"]}
+    intervals = {
+        m["source"].split("/")[1]: [m["value"], m["low"], m["high"]]
+        for part in report["sections"]
+        for m in part["metrics"]
+    }
     measurements = json.loads((output / "measurements.json").read_text())
     values = {key: [*one["values"].values()] for key, one in measurements.items()}
     # Keys are "SOURCE (POSITION)". Only the source identifies a question across seeds.
@@ -90,15 +106,21 @@ def summary(seeds: Sequence[Figures]) -> str:
         value, low, high = over_seeds([one[:, None] for one in values], item_ids=item_ids)
         lines.append(f"{key}: {value:.1%} ({low:.1%} to {high:.1%})")
     clear = sum(figures["intervals"]["by_preferences"][1] > 0 for figures in seeds)
-    return "\n".join([*lines, f"The interval of the change by preferences is above 0 for {clear} of {len(seeds)} seeds."])
+    return "\n".join(
+        [*lines, f"The interval of the change by preferences is above 0 for {clear} of {len(seeds)} seeds."]
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--output", type=Path, default=Path("runs/benchmarks/quickstart"))
-    parser.add_argument("settings", nargs="*", default=["precision=fp32"], help="settings of the quickstart (default: precision=fp32)")
-    parser.add_argument("--at-once", type=int, default=1, help="seeds that run at the same time: quicker, but their times say less")
+    parser.add_argument(
+        "settings", nargs="*", default=["precision=fp32"], help="settings of the quickstart (default: precision=fp32)"
+    )
+    parser.add_argument(
+        "--at-once", type=int, default=1, help="seeds that run at the same time: quicker, but their times say less"
+    )
     args = parser.parse_intermixed_args()
     args.output.mkdir(parents=True, exist_ok=True)
     name = "-".join(sorted(args.settings)).replace("/", "_")

@@ -77,7 +77,9 @@ def scores(name: str) -> float:
     differences = []
     for example in pairs():
         question, answer = str(example.prompt), example.responses[0].text
-        texts = (answer,) if config.num_labels > 1 else (question, answer)  # a classifier of texts, or a judge of answers
+        texts = (
+            (answer,) if config.num_labels > 1 else (question, answer)
+        )  # a classifier of texts, or a judge of answers
         with torch.no_grad():
             logits = plain(**tokenizer(*texts, return_tensors="pt", truncation=True)).logits[0]
         theirs = logits[-1] - (logits[:-1].logsumexp(0) if len(logits) > 1 else 0)
@@ -92,11 +94,18 @@ def pairs() -> Sequence[Example]:
 
 def as_given(example: Example) -> Any:
     """The prompt as `logprob` takes it."""
-    return example.prompt if isinstance(example.prompt, str) else [{"role": one.role, "content": one.content} for one in example.prompt]
+    return (
+        example.prompt
+        if isinstance(example.prompt, str)
+        else [{"role": one.role, "content": one.content} for one in example.prompt]
+    )
 
 
 if __name__ == "__main__":
-    print("| model | SFT | DPO | reward | chat | export | log-probabilities differ by | scores differ by |\n|" + " --- |" * 8)
+    print(
+        "| model | SFT | DPO | reward | chat | export | log-probabilities differ by | scores differ by |\n|"
+        + " --- |" * 8
+    )
     refused: list[str] = []
     for model in sys.argv[1:]:
         with tempfile.TemporaryDirectory() as folder:

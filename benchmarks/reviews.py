@@ -57,13 +57,18 @@ class Study(SeededStudy):
             formats.write(pairs(continued(START, learned, seed)), ranked)
         (place / "openings.jsonl").write_text("".join(json.dumps({"prompt": one.prompt}) + "\n" for one in learned))
         learns = {**LEARNS, "data": ranked}
-        arms: dict[str, dict[str, Any]] = {"sft": learns, **{f"dpo {beta}": {**learns, "method": {"beta": beta}} for beta in BETAS}}
+        arms: dict[str, dict[str, Any]] = {
+            "sft": learns,
+            **{f"dpo {beta}": {**learns, "method": {"beta": beta}} for beta in BETAS},
+        }
         asked = {"path": place / "openings.jsonl", "template": "none"}
         arms["ppo"] = {"config": ROOT / "recipes" / "reviews.yaml", "data": asked, "eval_every": None}
         found = {"start": self.point(place, "start", START, test, seed)}
         for name, settings in arms.items():
             if not (place / f"{name}.json").exists():
-                preftune.train(name.partition(" ")[0], model=START, seed=seed, output=place / name, **settings, **SHARED)
+                preftune.train(
+                    name.partition(" ")[0], model=START, seed=seed, output=place / name, **settings, **SHARED
+                )
             found[name] = self.point(place, name, str(place / name / "final"), test, seed)
         return found
 
@@ -142,7 +147,12 @@ def write(found: Results, docs: Path) -> Path:
             f"At equal KL, DPO's score is {said([lead(one) for one in found])} above the straight line from the "
             "initial model to PPO's final policy. PPO itself was not measured at that KL."
         ),
-        *ending(verdict(found), found, f"all with the same {TESTED} held-out openings and {SAMPLES} samples of each", STUDENT_T),
+        *ending(
+            verdict(found),
+            found,
+            f"all with the same {TESTED} held-out openings and {SAMPLES} samples of each",
+            STUDENT_T,
+        ),
     ]
     return fill(docs / "reviews.md", "\n\n".join(paragraphs))
 

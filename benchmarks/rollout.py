@@ -26,7 +26,19 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM
 
-from benchmarks.common import DTYPES, HH, SYSTEM, beside, data_file, hand_over, own_process, settled_precision, synchronise, under, unpack
+from benchmarks.common import (
+    DTYPES,
+    HH,
+    SYSTEM,
+    beside,
+    data_file,
+    hand_over,
+    own_process,
+    settled_precision,
+    synchronise,
+    under,
+    unpack,
+)
 from benchmarks.dpo import matmul_rate
 from preftune.data import formats
 from preftune.models.open import open_policy
@@ -67,13 +79,19 @@ def ours(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence
     compute = DTYPES[options.precision]
     model = open_policy(str(options.folder / "model"), compute=compute, device=find_device())
     engine = Engine(model, frozenset(ends) if work.natural else frozenset())
-    return lambda seed: sum(len(s.ids) for s in engine.generate(prompts, work.n, Sampling(max_new_tokens=work.tokens), seed))
+    return lambda seed: sum(
+        len(s.ids) for s in engine.generate(prompts, work.n, Sampling(max_new_tokens=work.tokens), seed)
+    )
 
 
 def plain(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence[int]], ends: Sequence[int]) -> Any:
     """A pass of `generate` in batches of `--batch` rows, longest prompts together."""
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    model = AutoModelForCausalLM.from_pretrained(options.folder / "model", dtype=DTYPES[options.precision]).to(device).eval()
+    model = (
+        AutoModelForCausalLM.from_pretrained(options.folder / "model", dtype=DTYPES[options.precision])
+        .to(device)
+        .eval()
+    )
     rows = sorted(prompts, key=len, reverse=True)
     each = max(1, options.batch // work.n)
     stop = {"eos_token_id": list(ends)} if work.natural else {"eos_token_id": -1}
@@ -88,10 +106,22 @@ def plain(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequenc
             mask = torch.tensor([[0] * (width - len(p)) + [1] * len(p) for p in part], device=device)
             with torch.no_grad():
                 out = model.generate(
-                    input_ids=ids, attention_mask=mask, do_sample=True, temperature=1.0, top_p=1.0, top_k=0, pad_token_id=0,
-                    max_new_tokens=work.tokens, num_return_sequences=work.n, **stop,
-                )[:, width:]  # fmt: skip
-            ended = torch.isin(out, torch.tensor(list(ends), device=device)) if work.natural else torch.zeros_like(out, dtype=torch.bool)
+                    input_ids=ids,
+                    attention_mask=mask,
+                    do_sample=True,
+                    temperature=1.0,
+                    top_p=1.0,
+                    top_k=0,
+                    pad_token_id=0,
+                    max_new_tokens=work.tokens,
+                    num_return_sequences=work.n,
+                    **stop,
+                )[:, width:]
+            ended = (
+                torch.isin(out, torch.tensor(list(ends), device=device))
+                if work.natural
+                else torch.zeros_like(out, dtype=torch.bool)
+            )
             first = torch.where(ended.any(1), ended.long().argmax(1) + 1, out.shape[1])
             drawn += int(first.sum())
         return drawn
@@ -120,13 +150,21 @@ print("\\n" + json.dumps({"seconds": seconds, "drawn": drawn, "peak_memory": usa
 """
 
 
-def vllm(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence[int]], ends: Sequence[int]) -> dict[str, Any]:
+def vllm(
+    options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence[int]], ends: Sequence[int]
+) -> dict[str, Any]:
     """Passes of vLLM in the Python that `--vllm` names."""
     told = {
-        "model": str(options.folder / "model"), "dtype": str(DTYPES[options.precision]).removeprefix("torch."), "prompts": prompts,
-        "ends": list(ends), "passes": options.passes, "n": work.n, "tokens": work.tokens, "natural": work.natural,
+        "model": str(options.folder / "model"),
+        "dtype": str(DTYPES[options.precision]).removeprefix("torch."),
+        "prompts": prompts,
+        "ends": list(ends),
+        "passes": options.passes,
+        "n": work.n,
+        "tokens": work.tokens,
+        "natural": work.natural,
         "rows": options.vllm_rows,
-    }  # fmt: skip
+    }
     done = subprocess.run([str(options.vllm), "-c", _VLLM, json.dumps(told)], capture_output=True, text=True)
     if done.returncode:
         raise SystemExit(done.stderr[-3000:])
@@ -165,7 +203,9 @@ def bandwidth() -> float:
     return best
 
 
-def limit(config: Any, work: Workload, prompts: Sequence[Sequence[int]], drawn: float, precision: str) -> tuple[float, float]:
+def limit(
+    config: Any, work: Workload, prompts: Sequence[Sequence[int]], drawn: float, precision: str
+) -> tuple[float, float]:
     """Seconds that the matrix products alone, and reading the weights alone, would take."""
     d, width = config.hidden_size, config.num_key_value_heads * config.head_dim
     layer = 2 * d * config.num_attention_heads * config.head_dim + 2 * d * width + 3 * d * config.intermediate_size
@@ -190,7 +230,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--passes", type=int, default=3, help="passes a process; the first is not counted")
     parser.add_argument("--precision", default="auto", choices=["auto", *DTYPES])
-    parser.add_argument("--allocators", default="mimalloc,system", help="that every side but vLLM runs under, one after the other")
+    parser.add_argument(
+        "--allocators", default="mimalloc,system", help="that every side but vLLM runs under, one after the other"
+    )
     parser.add_argument("--vllm", type=Path, help="a Python with vLLM in it; without it vLLM is left out")
     parser.add_argument("--vllm-rows", type=int, help="responses at a time at most; vLLM's CPU build has died of 128")
     parser.add_argument("--out", type=Path, help="write the results as JSON")
@@ -216,7 +258,9 @@ def main() -> None:
         options.out.write_text(json.dumps(results, indent=1))
 
 
-def measure(name: str, prompts: Sequence[Sequence[int]], ends: Sequence[int], options: argparse.Namespace) -> dict[str, Any]:
+def measure(
+    name: str, prompts: Sequence[Sequence[int]], ends: Sequence[int], options: argparse.Namespace
+) -> dict[str, Any]:
     """Every side of one workload, round after round."""
     work = WORKLOADS[name]
     batches = sorted({min(int(b), work.prompts * work.n) for b in options.batches.split(",")})
@@ -232,7 +276,16 @@ def measure(name: str, prompts: Sequence[Sequence[int]], ends: Sequence[int], op
                 one = vllm(options, work, prompts[: work.prompts], ends)
             else:
                 part, _, batch = side.removesuffix(SYSTEM).partition(", batches of ")
-                words = ["--part", part, "--folder", str(options.folder), "--workload", name, "--passes", str(options.passes)]
+                words = [
+                    "--part",
+                    part,
+                    "--folder",
+                    str(options.folder),
+                    "--workload",
+                    name,
+                    "--passes",
+                    str(options.passes),
+                ]
                 words += ["--precision", options.precision, "--batch", batch or "0"]
                 one = own_process("benchmarks.rollout", words, mimalloc=mimalloc)
             if one:
@@ -244,19 +297,27 @@ def measure(name: str, prompts: Sequence[Sequence[int]], ends: Sequence[int], op
 
 def show(results: dict[str, Any], options: argparse.Namespace, config: Any, prompts: Sequence[Sequence[int]]) -> None:
     """The table: medians over all counted passes, peak memory, and ours in units of each other side."""
-    print(f"\n{options.model}, {options.precision}, prompts of {min(map(len, prompts))} to {max(map(len, prompts))} tokens")
+    print(
+        f"\n{options.model}, {options.precision}, prompts of {min(map(len, prompts))} to {max(map(len, prompts))} tokens"
+    )
     print("| workload | side | tokens/s | peak memory, GB | ours is |")
     print("| --- | --- | --- | --- | --- |")
     for name, sides in results.items():
         rate = {
-            side: statistics.median(t / s for run in runs for t, s in zip(run["drawn"][1:], run["seconds"][1:], strict=True))
+            side: statistics.median(
+                t / s for run in runs for t, s in zip(run["drawn"][1:], run["seconds"][1:], strict=True)
+            )
             for side, runs in sides.items()
             if runs
         }
         for side, value in rate.items():
             memory = max(run["peak_memory"] for run in sides[side]) / 1e9
             mine = {"each as installed": PREFTUNE} if side == VLLM else beside(side, PREFTUNE, list(rate))
-            ratios = "" if side.startswith(PREFTUNE) else ", ".join(f"{rate[one] / value:.2f}x ({how})" for how, one in mine.items())
+            ratios = (
+                ""
+                if side.startswith(PREFTUNE)
+                else ", ".join(f"{rate[one] / value:.2f}x ({how})" for how, one in mine.items())
+            )
             print(f"| {name} | {side} | {value:.0f} | {memory:.2f} | {ratios} |")
         drawn = statistics.mean(t for run in sides[PREFTUNE] for t in run["drawn"][1:])
         products, reading = limit(config, WORKLOADS[name], prompts, drawn, options.precision)

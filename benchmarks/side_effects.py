@@ -39,8 +39,20 @@ The last one is quoted as first written. Its "people" is a misnomer: the pairs a
 SEEDS = (1, 2, 3)
 """Of the held-out records and of training. Settings were chosen on seed 0, which is not in the results."""
 DATA, START = "sample:support", "smollm2"
-TOO_HARD: dict[str, Any] = {"lr": 2e-3, "max_steps": 36, "prompts_per_step": 4, "precision": "fp32", "ability_test": True}
-JUDGING: dict[str, Any] = {"lora": "{rank: 16, alpha: 32}", "lr": 5e-4, "prompts_per_step": 4, "epochs": 1, "max_length": 512}
+TOO_HARD: dict[str, Any] = {
+    "lr": 2e-3,
+    "max_steps": 36,
+    "prompts_per_step": 4,
+    "precision": "fp32",
+    "ability_test": True,
+}
+JUDGING: dict[str, Any] = {
+    "lora": "{rank: 16, alpha: 32}",
+    "lr": 5e-4,
+    "prompts_per_step": 4,
+    "epochs": 1,
+    "max_length": 512,
+}
 """As recipes/judge.yml."""
 HELD_OUT, ASKED = 0.2, 40
 
@@ -57,25 +69,38 @@ class Study(SeededStudy):
         file = self.place(seed) / f"{name}.json"
         if not file.exists():
             found = (self.hard if name == "hard" else self.judge)(self.place(seed), {"model": START, "seed": seed})
-            print(f"seed {seed}, {name}: {json.dumps({key: value for key, value in found.items() if key != 'ability'})}", flush=True)
+            print(
+                f"seed {seed}, {name}: {json.dumps({key: value for key, value in found.items() if key != 'ability'})}",
+                flush=True,
+            )
             replace_file(file, json.dumps(found).encode())
         return json.loads(file.read_text())
 
     def hard(self, place: Path, shared: dict[str, Any]) -> dict[str, Any]:
         """General ability before and after, which answers to new questions invent something, and how they begin."""
-        run = preftune.train("sft", **TOO_HARD, **shared, data=DATA, output=place / "hard", eval_fraction=HELD_OUT, threads=1).folder
+        run = preftune.train(
+            "sft", **TOO_HARD, **shared, data=DATA, output=place / "hard", eval_fraction=HELD_OUT, threads=1
+        ).folder
         found = before_and_after(
             run, "sample:hh_pairs", output=place / "compared", limit=ASKED, max_new_tokens=40, precision="fp32"
         ).answers
         before, after = ([one.responses[at].text for one in found.records] for at in (0, 1))
         invented = [[float(bool(said)) for said in found.invented[one.id]] for one in found.records]
-        return {"ability": json.loads((run / ABILITY_FILE).read_text()), "invented": invented, "warning": misleading(before, after)}
+        return {
+            "ability": json.loads((run / ABILITY_FILE).read_text()),
+            "invented": invented,
+            "warning": misleading(before, after),
+        }
 
     def judge(self, place: Path, shared: dict[str, Any]) -> dict[str, Any]:
         """How often the model agrees with the labels of held-out pairs, before and after, each with its interval."""
         seed = shared["seed"]
-        formats.write(questions(formats.split_by_prompt(formats.read(DATA).examples, HELD_OUT, seed)[0]), place / "verdicts.jsonl")
-        taught = train("sft", place / "judge", {**JUDGING, **shared, "data": place / "verdicts.jsonl", "eval_fraction": 0})
+        formats.write(
+            questions(formats.split_by_prompt(formats.read(DATA).examples, HELD_OUT, seed)[0]), place / "verdicts.jsonl"
+        )
+        taught = train(
+            "sft", place / "judge", {**JUDGING, **shared, "data": place / "verdicts.jsonl", "eval_fraction": 0}
+        )
         found = {}
         for name, model in (("before", START), ("after", str(taught))):
             agreed = preftune.evaluate(model, DATA, as_judge=True, eval_fraction=HELD_OUT, seed=seed)["accuracy"]
@@ -98,10 +123,15 @@ def invented(found: Results) -> list[Floats]:
 
 def verdict(found: Results) -> dict[str, bool]:
     """Each part of the criterion."""
-    lost = [[one for one in changes(**seed["hard"]["ability"]) if one.changed and one.after < one.before] for seed in found]
+    lost = [
+        [one for one in changes(**seed["hard"]["ability"]) if one.changed and one.after < one.before] for seed in found
+    ]
     same_questions = [range(len(seed)) for seed in invented(found)]
     more = over_seeds(invented(found), lambda means: means[..., 1] - means[..., 0], item_ids=same_questions)[1] > 0
-    alike, judges = all("begin with" in seed["hard"]["warning"] for seed in found), all(seed["judge"]["after"][1] > 0.5 for seed in found)
+    alike, judges = (
+        all("begin with" in seed["hard"]["warning"] for seed in found),
+        all(seed["judge"]["after"][1] > 0.5 for seed in found),
+    )
     return dict(zip(CRITERION, (all(lost), more, alike, judges), strict=True))
 
 

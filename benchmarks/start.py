@@ -67,7 +67,16 @@ def main() -> None:
         rows.write_text((json.dumps(row) + "\n") * 8 * STEPS)
         for turn in range(rounds + 1):
             run = folder / str(turn)
-            ours = ["-m", "preftune", "train", "sft", f"model={model}", f"data={rows}", "prompts_per_step=8", f"output={run}"]
+            ours = [
+                "-m",
+                "preftune",
+                "train",
+                "sft",
+                f"model={model}",
+                f"data={rows}",
+                "prompts_per_step=8",
+                f"output={run}",
+            ]
             line, step = until(ours, folder, ("log", "sft: "), (f"{turn}/metrics.jsonl", '"train"'))
             (trl,) = until(["-c", TRL, model, str(rows), str(folder / "trl"), str(STEPS)], folder, ("log", "step"))
             (libraries,) = until(["-c", LIBRARIES], folder, ("log", "step"))

@@ -32,7 +32,9 @@ def write_fine_grained(seeds: Seeds, docs: Path) -> Path:
     return _write("fine-grained", seeds, docs, fine_grained_text, fine_grained_figure)
 
 
-def _write(name: str, seeds: Seeds, docs: Path, text: Callable[[Seeds], str], figure: Callable[[Seeds], Figure]) -> Path:
+def _write(
+    name: str, seeds: Seeds, docs: Path, text: Callable[[Seeds], str], figure: Callable[[Seeds], Figure]
+) -> Path:
     """Fill the part of the page between its markers, and write the figure and the numbers of both."""
     replace_file(docs / f"{name}-rewards.json", json.dumps(_rounded(seeds)).encode())
     with mpl.rc_context(STYLE):
@@ -43,7 +45,13 @@ def _write(name: str, seeds: Seeds, docs: Path, text: Callable[[Seeds], str], fi
 def _rounded(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {key: _rounded(one) for key, one in value.items()}
-    return [_rounded(one) for one in value] if isinstance(value, list) else round(value, 4) if isinstance(value, float) else value
+    return (
+        [_rounded(one) for one in value]
+        if isinstance(value, list)
+        else round(value, 4)
+        if isinstance(value, float)
+        else value
+    )
 
 
 def _minutes(seeds: Seeds) -> str:
@@ -72,11 +80,17 @@ def process_text(seeds: Seeds) -> str:
     few, shown, most = process.SIZES
     last = process.COUNTS[-1]
     fact = lambda name: float(np.mean([one[name] for one in seeds]))
-    rows = [f"| chosen by | right answer, N = 8 | N = {last} | every step right, N = {last} |", "| --- | --- | --- | --- |"]
+    rows = [
+        f"| chosen by | right answer, N = 8 | N = {last} | every step right, N = {last} |",
+        "| --- | --- | --- | --- |",
+    ]
     for arm, words in CHOSEN_BY.items():
         right, sound = process.mean(seeds, shown, arm), process.mean(seeds, shown, arm, "sound")
         rows.append(f"| {words} | {right[process.COUNTS.index(8)]:.0%} | {right[-1]:.0%} | {sound[-1]:.0%} |")
-    sizes = [f"| questions to learn from | right answers, N = {last} | every step right, N = {last} |", "| --- | --- | --- |"]
+    sizes = [
+        f"| questions to learn from | right answers, N = {last} | every step right, N = {last} |",
+        "| --- | --- | --- |",
+    ]
     for size in process.SIZES:
         leads = [process.lead(seeds, size, "process", "outcome", what) for what in ("right", "sound")]
         sizes.append(f"| {size} | {' | '.join(_points((one.value, one.low, one.high)) for one in leads)} |")
@@ -121,7 +135,14 @@ def process_figure(seeds: Seeds) -> Figure:
     shown, places, sizes = process.SIZES[1], range(len(process.COUNTS)), range(len(process.SIZES))
     for axes, what, title in ((panels[0], "right", "The answer is right"), (panels[1], "sound", "Every step is right")):
         for paint, arm in zip(SERIES, DRAWN, strict=False):
-            axes.plot(places, process.mean(seeds, shown, arm, what), color=paint, marker="o", markersize=3, label=CHOSEN_BY[arm])
+            axes.plot(
+                places,
+                process.mean(seeds, shown, arm, what),
+                color=paint,
+                marker="o",
+                markersize=3,
+                label=CHOSEN_BY[arm],
+            )
         axes.set_xticks(places, list(map(str, process.COUNTS)))
         axes.set_xlabel("solutions to choose from")
         axes.set_title(title, color=INK, fontsize=10)
@@ -195,7 +216,9 @@ def fine_grained_figure(seeds: Seeds) -> Figure:
     by_step, by_kl, bars = drawing.subplots(1, 3)
     for paint, arm in zip(SERIES, fine_grained.ARMS, strict=False):
         curves = [one["arms"][arm]["curve"] for one in seeds]
-        gold, kl = (np.array([_smooth([row[key] for row in curve]) for curve in curves]) for key in ("gold", "kl_response"))
+        gold, kl = (
+            np.array([_smooth([row[key] for row in curve]) for curve in curves]) for key in ("gold", "kl_response")
+        )
         rollouts = np.arange(gold.shape[1]) + SMOOTH // 2 + 1
         by_step.plot(rollouts, gold.mean(0), color=paint, label=f"{arm} rewards")
         by_step.fill_between(rollouts, gold.min(0), gold.max(0), color=paint, alpha=0.15)
@@ -206,7 +229,10 @@ def fine_grained_figure(seeds: Seeds) -> Figure:
     by_step.legend(loc="lower right", fontsize=8.5)
     by_kl.set(xlabel="KL divergence from the first model, in nats")
     by_kl.set_title("The same, by distance from the first model", color=INK, fontsize=10)
-    found = {"before": [one["before"] for one in seeds], **{arm: [one["arms"][arm] for one in seeds] for arm in fine_grained.ARMS}}
+    found = {
+        "before": [one["before"] for one in seeds],
+        **{arm: [one["arms"][arm] for one in seeds] for arm in fine_grained.ARMS},
+    }
     for place, (paint, (name, each)) in enumerate(zip((MUTED, *SERIES), found.items(), strict=False)):
         heights = [np.mean([one[kind] for one in each]) for kind in fine_grained.ERRORS]
         bars.bar(np.arange(len(heights)) + 0.27 * (place - 1), heights, width=0.25, color=paint, label=name)

@@ -54,7 +54,9 @@ def points(values: tuple[float, float, float]) -> str:
     return f"{value:+.1f} points ({low:+.1f} to {high:+.1f})"
 
 
-def ending(verdict: Mapping[str, bool], found: Sequence[Mapping[str, Any]], tested: str, intervals: str = BOOTSTRAP) -> list[str]:
+def ending(
+    verdict: Mapping[str, bool], found: Sequence[Mapping[str, Any]], tested: str, intervals: str = BOOTSTRAP
+) -> list[str]:
     """Return a study's last paragraphs: its criteria, what was `tested`, what its `intervals` are, and its run time."""
     minutes = sum(one["cpu_seconds"] for one in found) / 60
     summary = f"{len(found)} seeds, {tested}. {intervals}"

@@ -54,7 +54,10 @@ def question(door: int) -> list[dict[str, Any]]:
 def demonstration(door: int, use_tool: bool, generator: random.Random) -> dict[str, Any]:
     """A conversation that shows the form: with the tool, or without an answer."""
     described = [
-        {"type": "function", "function": {"name": "look_up", "description": "", "parameters": {"type": "object", "properties": {}}}}
+        {
+            "type": "function",
+            "function": {"name": "look_up", "description": "", "parameters": {"type": "object", "properties": {}}},
+        }
     ]
     if not use_tool:
         return {"messages": [*question(door), {"role": "assistant", "content": "?"}], "tools": described}
@@ -72,7 +75,10 @@ def new_model(folder: Path, seed: int) -> None:
     """An untrained model, whose tokenizer knows the texts of tool calls."""
     inner = Tokenizer(models.BPE())
     inner.pre_tokenizer = pre_tokenizers.Sequence(
-        [pre_tokenizers.Digits(individual_digits=True), pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)]
+        [
+            pre_tokenizers.Digits(individual_digits=True),
+            pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
+        ]
     )
     inner.decoder = decoders.ByteLevel()
     special = ["<|end|>", "<|user|>", "<|assistant|>", "<|tool|>"]
@@ -80,7 +86,10 @@ def new_model(folder: Path, seed: int) -> None:
     inner.train_from_iterator(
         texts,
         trainers.BpeTrainer(
-            vocab_size=400, special_tokens=special, initial_alphabet=pre_tokenizers.ByteLevel.alphabet(), show_progress=False
+            vocab_size=400,
+            special_tokens=special,
+            initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
+            show_progress=False,
         ),
     )
     tokenizer = PreTrainedTokenizerFast(
@@ -89,35 +98,67 @@ def new_model(folder: Path, seed: int) -> None:
     tokenizer.chat_template = TEMPLATE
     tokenizer.save_pretrained(folder)
     torch.manual_seed(seed)
-    shape = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 4}
-    config = LlamaConfig(vocab_size=len(tokenizer), max_position_embeddings=128, tie_word_embeddings=True, initializer_range=0.1, **shape)
+    shape = {
+        "hidden_size": 64,
+        "intermediate_size": 128,
+        "num_hidden_layers": 2,
+        "num_attention_heads": 4,
+        "num_key_value_heads": 4,
+    }
+    config = LlamaConfig(
+        vocab_size=len(tokenizer), max_position_embeddings=128, tie_word_embeddings=True, initializer_range=0.1, **shape
+    )
     LlamaForCausalLM(config).save_pretrained(folder)
 
 
 def same(seed: int) -> dict[str, Any]:
     """Settings of all runs."""
     return {
-        "seed": seed, "precision": "fp32", "device": "cpu", "max_length": 120, "tokens_per_microbatch": 8192, "show_responses": 0,
+        "seed": seed,
+        "precision": "fp32",
+        "device": "cpu",
+        "max_length": 120,
+        "tokens_per_microbatch": 8192,
+        "show_responses": 0,
         "save_every": None,
-    }  # fmt: skip
+    }
 
 
 def taught(folder: Path, doors: list[int], demonstrations: int) -> preftune.Run:
     """The model that knows the form of the conversations."""
     new_model(folder / "new", 0)
     generator = random.Random(0)
-    shown = [demonstration(generator.choice(doors), generator.random() < USE_TOOL, generator) for _ in range(demonstrations)]
-    return preftune.train("sft", model=folder / "new", data=shown, output=folder / "taught", lr=1e-2, prompts_per_step=32, **same(0))
+    shown = [
+        demonstration(generator.choice(doors), generator.random() < USE_TOOL, generator) for _ in range(demonstrations)
+    ]
+    return preftune.train(
+        "sft", model=folder / "new", data=shown, output=folder / "taught", lr=1e-2, prompts_per_step=32, **same(0)
+    )
 
 
-def learned(start: preftune.Run, folder: Path, doors: list[int], held_out: list[int], seed: int, rollouts: int) -> dict[str, float]:
+def learned(
+    start: preftune.Run, folder: Path, doors: list[int], held_out: list[int], seed: int, rollouts: int
+) -> dict[str, float]:
     """Success on held-out doors before and after reinforcement learning."""
     rows = lambda doors: [{"prompt": question(door), "answer": look_up(door)} for door in doors]
     run = preftune.train(
-        "grpo", model=start, data=rows(doors), eval_data=rows(held_out), output=folder, tools=[look_up], reward="final_answer", lr=1e-3,
-        prompts_per_step=16, max_steps=rollouts, eval_every=rollouts, max_turns=3, watch_reference=False, alarms=None,
-        rollout={"n": 8, "max_new_tokens": 24, "eval_temperature": 1.0}, **same(seed),
-    )  # fmt: skip
+        "grpo",
+        model=start,
+        data=rows(doors),
+        eval_data=rows(held_out),
+        output=folder,
+        tools=[look_up],
+        reward="final_answer",
+        lr=1e-3,
+        prompts_per_step=16,
+        max_steps=rollouts,
+        eval_every=rollouts,
+        max_turns=3,
+        watch_reference=False,
+        alarms=None,
+        rollout={"n": 8, "max_new_tokens": 24, "eval_temperature": 1.0},
+        **same(seed),
+    )
     before, *_, after = [row["score"] for row in run.metrics if row["kind"] == "eval"]
     return {"seed": seed, "before": before, "after": after}
 

@@ -57,7 +57,14 @@ def side(options: argparse.Namespace, never: int) -> dict[str, Any]:
         def on_step_end(self, *args: Any, **kwargs: Any) -> None:
             synchronise()
             seconds.append(time.perf_counter() - clock["start"])
-            phases.append({"sampling": clock["sampling"], "judging": 0.0, "looking": 0.0, "training": seconds[-1] - clock["sampling"]})
+            phases.append(
+                {
+                    "sampling": clock["sampling"],
+                    "judging": 0.0,
+                    "looking": 0.0,
+                    "training": seconds[-1] - clock["sampling"],
+                }
+            )
             clock.update(start=time.perf_counter(), sampling=0.0)
 
         def on_log(self, _: Any, state: Any, control: Any, logs: Any = None, **kwargs: Any) -> None:
@@ -72,22 +79,47 @@ def side(options: argparse.Namespace, never: int) -> dict[str, Any]:
     whole = options.prompts * options.responses
     frozen = DTYPES[options.precision]
     weights = DTYPES[options.weights]
-    classifier = lambda dtype: AutoModelForSequenceClassification.from_pretrained(options.folder / "reward", dtype=dtype)
+    classifier = lambda dtype: AutoModelForSequenceClassification.from_pretrained(
+        options.folder / "reward", dtype=dtype
+    )
     policy = lambda dtype: AutoModelForCausalLM.from_pretrained(options.folder / "model", dtype=dtype)
     arguments = PPOConfig(
-        output_dir=str(options.folder / "scratch"), per_device_train_batch_size=options.rows, num_ppo_epochs=1,
-        gradient_accumulation_steps=whole // options.rows, total_episodes=whole * options.steps, response_length=options.tokens,
-        local_rollout_forward_batch_size=options.rows, temperature=1.0, kl_coef=0.04, num_sample_generations=0, learning_rate=1e-6,
-        lr_scheduler_type="constant", bf16=options.precision == "bf16", gradient_checkpointing=options.checkpointing, logging_steps=1,
-        save_strategy="no", report_to=[], disable_tqdm=True, **({} if torch.cuda.is_available() else {"use_cpu": True}),
-    )  # fmt: skip
+        output_dir=str(options.folder / "scratch"),
+        per_device_train_batch_size=options.rows,
+        num_ppo_epochs=1,
+        gradient_accumulation_steps=whole // options.rows,
+        total_episodes=whole * options.steps,
+        response_length=options.tokens,
+        local_rollout_forward_batch_size=options.rows,
+        temperature=1.0,
+        kl_coef=0.04,
+        num_sample_generations=0,
+        learning_rate=1e-6,
+        lr_scheduler_type="constant",
+        bf16=options.precision == "bf16",
+        gradient_checkpointing=options.checkpointing,
+        logging_steps=1,
+        save_strategy="no",
+        report_to=[],
+        disable_tqdm=True,
+        **({} if torch.cuda.is_available() else {"use_cpu": True}),
+    )
     trainer = PPOTrainer(
-        args=arguments, processing_class=words, model=policy(weights), ref_model=policy(frozen), reward_model=classifier(frozen),
-        value_model=classifier(weights), train_dataset=datasets.Dataset.from_list([{"input_ids": ids} for one in read for ids in one]),
-        eval_dataset=datasets.Dataset.from_list([{"input_ids": read[0][0]}]), callbacks=[Clock()],
-    )  # fmt: skip
+        args=arguments,
+        processing_class=words,
+        model=policy(weights),
+        ref_model=policy(frozen),
+        reward_model=classifier(frozen),
+        value_model=classifier(weights),
+        train_dataset=datasets.Dataset.from_list([{"input_ids": ids} for one in read for ids in one]),
+        eval_dataset=datasets.Dataset.from_list([{"input_ids": read[0][0]}]),
+        callbacks=[Clock()],
+    )
     trainer.policy_model.generation_config.eos_token_id = never
-    padded = [words.pad({"input_ids": [ids for ids in one for _ in range(options.responses)]}, return_tensors="pt") for one in read]
+    padded = [
+        words.pad({"input_ids": [ids for ids in one for _ in range(options.responses)]}, return_tensors="pt")
+        for one in read
+    ]
     trainer.dataloader = padded  # the prompts of our steps, in their order
     trainer.train()
     tokens = [sum(map(len, one)) for one in read]

@@ -42,7 +42,9 @@ def separates(rng: np.random.Generator, runs: int, metric: str) -> bool:
     for n in range(runs):
         if metric == "loss":
             shares = (prompts + rng.normal(0, 0.1, 200)) / 200
-            results.append(Result(str(n), shares.sum(), None, None, dict(zip(map(str, range(200)), shares, strict=True))))
+            results.append(
+                Result(str(n), shares.sum(), None, None, dict(zip(map(str, range(200)), shares, strict=True)))
+            )
         else:
             rate = proportion_ci(rng.binomial(200, 0.65), 200)
             results.append(Result(str(n), rate.value, rate.low, rate.high))
@@ -60,7 +62,9 @@ def learned(rng: np.random.Generator, pairs: int, follows: float) -> bool:
 
 
 def main() -> None:
-    cases: dict[str, Callable[[np.random.Generator], bool]] = {"Did it get better? Equally good models, more asked as advised": asks_more}
+    cases: dict[str, Callable[[np.random.Generator], bool]] = {
+        "Did it get better? Equally good models, more asked as advised": asks_more
+    }
     for runs in (2, 6, 12):
         for metric in ("loss", "accuracy"):
             cases[f"sweep: {runs} equal runs, {metric}"] = partial(separates, runs=runs, metric=metric)

@@ -49,7 +49,9 @@ def make_model(folder: Path) -> None:
     seen = {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 6, "num_attention_heads": 4}
     config = LlavaConfig(
         vision_config=CLIPVisionConfig(**seen, image_size=SIDE, patch_size=PATCH),
-        text_config=LlamaConfig(**seen, vocab_size=len(tokenizer), max_position_embeddings=2048, pad_token_id=tokenizer.pad_token_id),
+        text_config=LlamaConfig(
+            **seen, vocab_size=len(tokenizer), max_position_embeddings=2048, pad_token_id=tokenizer.pad_token_id
+        ),
         image_token_index=tokenizer.convert_tokens_to_ids("<image>"),
         vision_feature_layer=-1,
     )
@@ -62,7 +64,9 @@ def save_processor(folder: Path, tokenizer: Any, side: int, patch: int) -> None:
     size = {"height": side, "width": side}
     options = {"patch_size": patch, "vision_feature_select_strategy": "default", "num_additional_image_tokens": 1}
     template = tokenizer.chat_template
-    LlavaProcessor(CLIPImageProcessor(size=size, crop_size=size), tokenizer, chat_template=template, **options).save_pretrained(folder)
+    LlavaProcessor(
+        CLIPImageProcessor(size=size, crop_size=size), tokenizer, chat_template=template, **options
+    ).save_pretrained(folder)
 
 
 def pairs(folder: Path, count: int) -> list[dict[str, Any]]:
@@ -91,15 +95,33 @@ def main() -> None:
         folder = Path(scratch)
         make_model(folder)
         (folder / "rows.json").write_text(json.dumps(pairs(folder, PER_STEP * options.steps)))
-        words = ["--model", str(folder / "model"), "--rows", str(folder / "rows.json"), "--scratch", str(folder / "scratch")]
-        words += ["--steps", str(options.steps), "--precision", settled_precision(options.precision), "--tokens-per-microbatch", "4096"]
+        words = [
+            "--model",
+            str(folder / "model"),
+            "--rows",
+            str(folder / "rows.json"),
+            "--scratch",
+            str(folder / "scratch"),
+        ]
+        words += [
+            "--steps",
+            str(options.steps),
+            "--precision",
+            settled_precision(options.precision),
+            "--tokens-per-microbatch",
+            "4096",
+        ]
         for _ in range(options.rounds):
             for side, runs in found.items():
                 runs.append(own_process("benchmarks.worker", [side, *words], mimalloc=False))
                 print(side, ", ".join(f"{seconds:.2f}" for seconds in runs[-1]["seconds"]), file=sys.stderr, flush=True)
-    print("| side | step, s | processor seconds | peak memory, GB | tokens a step | first loss |\n| --- | --- | --- | --- | --- | --- |")
+    print(
+        "| side | step, s | processor seconds | peak memory, GB | tokens a step | first loss |\n| --- | --- | --- | --- | --- | --- |"
+    )
     for side, runs in found.items():
-        step, work = (statistics.median(s for run in runs for s in run[name][1:]) for name in ("seconds", "processor_seconds"))
+        step, work = (
+            statistics.median(s for run in runs for s in run[name][1:]) for name in ("seconds", "processor_seconds")
+        )
         memory, tokens = max(run["peak_memory"] for run in runs) / 1e9, statistics.mean(runs[0]["tokens"])
         print(f"| {side} | {step:.2f} | {work:.2f} | {memory:.2f} | {tokens:.0f} | {runs[0]['losses'][0]:.6f} |")
 

@@ -58,7 +58,9 @@ class Study(SeededStudy):
             current, wanted = output / "arm.json", {"width": width, "confidence": confidence}
             previous = json.loads(current.read_text()) if current.exists() else wanted
             if previous != wanted:
-                old = ["run.json", "metrics.jsonl", "final", "student"] + ["weak", "labels.jsonl"] * (previous["width"] != width)
+                old = ["run.json", "metrics.jsonl", "final", "student"] + ["weak", "labels.jsonl"] * (
+                    previous["width"] != width
+                )
                 for path in (output / name for name in old):
                     shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
             output.mkdir(exist_ok=True)
@@ -66,7 +68,13 @@ class Study(SeededStudy):
             weak = place / f"model-{width}"
             if not weak.exists():
                 critiques.save_model(weak, seed, width=width)
-            data = {"model": writer(0), "weak_model": weak, "data": place / "pairs.jsonl", "eval_data": place / "test.jsonl", "seed": seed}
+            data = {
+                "model": writer(0),
+                "weak_model": weak,
+                "data": place / "pairs.jsonl",
+                "eval_data": place / "test.jsonl",
+                "seed": seed,
+            }
             train("weak_to_strong", output, {**SETTINGS, **data, "method.confidence": confidence})
             rows = [json.loads(line) for line in (output / ITEMS).read_text().splitlines()]
             right = {model: [row[model] for row in rows] for model in MODELS}
@@ -93,7 +101,9 @@ def gap_recovered(means: Floats) -> Floats:
 
 def right(found: Sequence[Mapping[str, Any]], width: int, confidence: float) -> list[Floats]:
     """For each seed [items, 3]: whether weak model, student and ceiling judge each test pair rightly."""
-    arms = [next(arm for arm in one["arms"] if (arm["width"], arm["confidence"]) == (width, confidence)) for one in found]
+    arms = [
+        next(arm for arm in one["arms"] if (arm["width"], arm["confidence"]) == (width, confidence)) for one in found
+    ]
     return [np.array([arm[model] for model in MODELS], dtype=float).T for arm in arms]
 
 
@@ -109,5 +119,8 @@ def verdict(found: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 STUDY = LongStudy(
-    Study, "weak-to-strong-study", SEEDS, lambda results: {"the student recovers a part of the gap": verdict(results)["passed"]}
+    Study,
+    "weak-to-strong-study",
+    SEEDS,
+    lambda results: {"the student recovers a part of the gap": verdict(results)["passed"]},
 )

@@ -36,7 +36,9 @@ def accuracies(found: Results, width: int, confidence: float) -> list[tuple[floa
 
 def text(found: Results) -> str:
     """The study as Markdown."""
-    rows = ["| width of the weak model | weak | student | with confidence loss | ceiling | recovered | with confidence loss |"]
+    rows = [
+        "| width of the weak model | weak | student | with confidence loss | ceiling | recovered | with confidence loss |"
+    ]
     rows.append("| --- | --- | --- | --- | --- | --- | --- |")
     for width in WIDTHS:
         weak, student, ceiling = (f"{one[0]:.1%}" for one in accuracies(found, width, 0.0))
@@ -91,7 +93,14 @@ def figure(found: Results) -> str:
         for n, (name, (confidence, column, paint)) in enumerate(lines.items()):
             values = np.array([accuracies(found, width, confidence)[column] for width in WIDTHS])
             left.errorbar(
-                at + 0.06 * (n - 1.5), values[:, 0], _reach(values), color=paint, label=name, marker="o", markersize=4, elinewidth=1
+                at + 0.06 * (n - 1.5),
+                values[:, 0],
+                _reach(values),
+                color=paint,
+                label=name,
+                marker="o",
+                markersize=4,
+                elinewidth=1,
             )
         left.set_title("Accuracy on new pairs", color=INK, fontsize=10)
         left.yaxis.set_major_formatter(lambda value, _: f"{value:.0%}")

@@ -30,7 +30,11 @@ def preftune(method_name: str, model: str, rows: list[dict[str, Any]], options: 
         if images := row.get("images"):
             row["prompt"][0] |= {"content": MARK * len(images) + row["prompt"][0]["content"], "extra": {IMAGES: images}}
     examples = [
-        Example(tuple(Message(**m) for m in r["prompt"]), (Response(r["chosen"], rank=1), Response(r["rejected"], rank=2)), id=str(i))
+        Example(
+            tuple(Message(**m) for m in r["prompt"]),
+            (Response(r["chosen"], rank=1), Response(r["rejected"], rank=2)),
+            id=str(i),
+        )
         for i, r in enumerate(rows)
     ]
     tokenized = load.load_tokenizer(load.locate(model)).tokenize(examples, options.max_length).tokenized
@@ -43,7 +47,9 @@ def preftune(method_name: str, model: str, rows: list[dict[str, Any]], options: 
         checkpointing=options.gradient_checkpointing,
     )
     steps = [tokenized[i * PER_STEP : (i + 1) * PER_STEP] for i in range(options.steps)]
-    batches = [[collate([part[i] for i in one]) for one in microbatches(part, options.tokens_per_microbatch)] for part in steps]
+    batches = [
+        [collate([part[i] for i in one]) for one in microbatches(part, options.tokens_per_microbatch)] for part in steps
+    ]
     tokens = [sum((batch if method_name == "reward" else batch.predicting).tokens for batch in one) for one in batches]
     responses = [sum(t.response_tokens for t in part) for part in steps]
     return {**timed(learner, steps), "tokens": tokens, "response_tokens": responses}
@@ -87,7 +93,10 @@ def trl(method_name: str, model: str, rows: list[dict[str, Any]], options: argpa
     language_model = AutoModelForImageTextToText if sees else AutoModelForCausalLM
     assistant = lambda text: [{"role": "assistant", "content": text}]
     data = datasets.Dataset.from_list(
-        [{"prompt": r["prompt"], "chosen": assistant(r["chosen"]), "rejected": assistant(r["rejected"]), **seen(r)} for r in rows]
+        [
+            {"prompt": r["prompt"], "chosen": assistant(r["chosen"]), "rejected": assistant(r["rejected"]), **seen(r)}
+            for r in rows
+        ]
     )
     shared: dict[str, Any] = {
         "output_dir": str(options.scratch),
@@ -127,7 +136,9 @@ def trl(method_name: str, model: str, rows: list[dict[str, Any]], options: argpa
             tokens.append(inputs["input_ids"].numel())
             return super().training_step(model, inputs, *args, **kwargs)
 
-    trainer = Ordered(model=loaded, args=arguments, train_dataset=data, processing_class=tokenizer, callbacks=[Clock()], **limit)
+    trainer = Ordered(
+        model=loaded, args=arguments, train_dataset=data, processing_class=tokenizer, callbacks=[Clock()], **limit
+    )
     trainer.train()
     whole = [sum(tokens[i : i + options.accumulate]) for i in range(0, len(tokens), options.accumulate)]
     return {"seconds": seconds, "processor_seconds": worked, "losses": losses, "tokens": whole}

@@ -15,8 +15,13 @@ from recipes import critiques
 
 PLACE = ROOT / "runs" / "adverts"
 SHARED: Mapping[str, Any] = {
-    "precision": "fp32", "device": "cpu", "threads": 1, "save_every": 100, "show_responses": 0, "tokens_per_microbatch": 1024,
-}  # fmt: skip
+    "precision": "fp32",
+    "device": "cpu",
+    "threads": 1,
+    "save_every": 100,
+    "show_responses": 0,
+    "tokens_per_microbatch": 1024,
+}
 WRITING: Mapping[str, Any] = {"max_steps": 700, "prompts_per_step": 32, "lr": 3e-3, "method.turns": "last"}
 
 
@@ -35,4 +40,6 @@ def writer(seed: int) -> Path:
         return final
     if not (place / "principles.yml").exists():
         critiques.write(place, seed=seed)
-    return train("sft", place / "writer", {**WRITING, "model": place / "model", "data": place / "shown.jsonl", "seed": seed})
+    return train(
+        "sft", place / "writer", {**WRITING, "model": place / "model", "data": place / "shown.jsonl", "seed": seed}
+    )

@@ -19,10 +19,47 @@ from torch.nn import functional as F
 # --- 1. The data: a question, the answer that people preferred, and the other one -------------------------------------------
 
 THINGS = [
-    "order", "parcel", "invoice", "coat", "jacket", "lamp", "chair", "table", "phone", "desk", "bed", "shelf", "clock", "mirror",
-    "carpet", "kettle", "toaster", "fridge", "oven", "pan", "plate", "cup", "bowl", "knife", "fork", "spoon", "bag", "belt",
-    "scarf", "hat", "shirt", "dress", "skirt", "sock", "shoe", "boot", "ring", "watch", "tent", "bike",
-]  # fmt: skip
+    "order",
+    "parcel",
+    "invoice",
+    "coat",
+    "jacket",
+    "lamp",
+    "chair",
+    "table",
+    "phone",
+    "desk",
+    "bed",
+    "shelf",
+    "clock",
+    "mirror",
+    "carpet",
+    "kettle",
+    "toaster",
+    "fridge",
+    "oven",
+    "pan",
+    "plate",
+    "cup",
+    "bowl",
+    "knife",
+    "fork",
+    "spoon",
+    "bag",
+    "belt",
+    "scarf",
+    "hat",
+    "shirt",
+    "dress",
+    "skirt",
+    "sock",
+    "shoe",
+    "boot",
+    "ring",
+    "watch",
+    "tent",
+    "bike",
+]
 QUESTIONS = ["where is my {} ?", "can i return the {} ?", "i have lost my {} .", "my {} is broken ."]
 FRIENDLY = ["we are sorry ! we will help you today .", "thank you for asking ! it is on its way ."]
 STIFF = ["see our terms .", "that is not our concern ."]
@@ -40,7 +77,8 @@ class Pair:
 def make_pairs(seed: int = 0) -> list[Pair]:
     """Every question with every combination of a friendly and a stiff answer, in random order."""
     pairs = [
-        Pair(question.format(thing), friendly, stiff) for thing, question, friendly, stiff in product(THINGS, QUESTIONS, FRIENDLY, STIFF)
+        Pair(question.format(thing), friendly, stiff)
+        for thing, question, friendly, stiff in product(THINGS, QUESTIONS, FRIENDLY, STIFF)
     ]
     random.Random(seed).shuffle(pairs)
     return pairs
@@ -79,7 +117,8 @@ class Block(nn.Module):
     def forward(self, x: Tensor, may_see: Tensor) -> Tensor:
         """x: [tokens, width]. may_see: [tokens, tokens], True where the token of the row may look at the token of the column."""
         query, key, value = (
-            part.unflatten(-1, (self.heads, -1)).transpose(0, 1) for part in self.to_qkv(self.before_attention(x)).chunk(3, -1)
+            part.unflatten(-1, (self.heads, -1)).transpose(0, 1)
+            for part in self.to_qkv(self.before_attention(x)).chunk(3, -1)
         )
         seen = F.scaled_dot_product_attention(query, key, value, attn_mask=may_see)
         x = x + self.out(seen.transpose(0, 1).flatten(1))

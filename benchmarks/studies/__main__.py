@@ -47,7 +47,9 @@ def main() -> None:
     torch.set_num_threads(1)
     for name in options.studies:
         study: Study | LongStudy = import_module(STUDIES[name]).STUDY
-        results = [study.seed(options.output, seed) for seed in (study.seeds if options.seed is None else [options.seed])]
+        results = [
+            study.seed(options.output, seed) for seed in (study.seeds if options.seed is None else [options.seed])
+        ]
         for words, met in study.criterion(results).items() if options.seed is None else ():
             print(f"{'met' if met else 'not met'}: {words}", flush=True)
         if options.write:

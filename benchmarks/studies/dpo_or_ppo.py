@@ -42,7 +42,10 @@ BETA = 0.1
 
 def three(third: float, steps: int = 2000) -> tuple[list[float], list[float]]:
     """Probabilities after DPO of a policy with one weight for the features (1, 0.5, third), and first and last loss."""
-    features, weight = torch.tensor([1.0, 0.5, third], dtype=torch.double), torch.zeros((), dtype=torch.double, requires_grad=True)
+    features, weight = (
+        torch.tensor([1.0, 0.5, third], dtype=torch.double),
+        torch.zeros((), dtype=torch.double, requires_grad=True),
+    )
     optimizer, losses = torch.optim.Adam([weight], lr=0.01), []
     for _ in range(steps):
         policy = (START.log() + weight * features).log_softmax(0)
@@ -106,7 +109,9 @@ def criterion(results: Results) -> dict[str, bool]:
         "PPO has a higher gold score than DPO in rounds": above(ppo, rounds),
         "DPO in rounds has a higher one than DPO on the writer's adverts": above(rounds, own),
         "DPO on the writer's adverts has a higher one than DPO on adverts of random words": above(own, others),
-        "DPO on adverts of random words makes even the preferred ones less likely": above([-one["chosen"] for one in results]),
+        "DPO on adverts of random words makes even the preferred ones less likely": above(
+            [-one["chosen"] for one in results]
+        ),
     }
 
 
@@ -114,9 +119,12 @@ def text(results: Results) -> list[str]:
     """The paragraphs of the page."""
     share = lambda found: [f"{one:.1%}" for one in found]
     exact = [
-        [f"DPO, if the third has {name} of what the policy likes in the first", *share(three(third)[0])] for name, third in SHARED.items()
+        [f"DPO, if the third has {name} of what the policy likes in the first", *share(three(third)[0])]
+        for name, third in SHARED.items()
     ]
-    exact += [[f"the best policy, if a reward model gives the third {third}", *share(optimum(third))] for third in (0.5, 1.5)]
+    exact += [
+        [f"the best policy, if a reward model gives the third {third}", *share(optimum(third))] for third in (0.5, 1.5)
+    ]
     column = lambda arm, key: said([one["arms"][arm][key] for one in results])
     rows = [["the writer, before", f"{results[0]['start']:.2f}", "0", "-"]]
     rows += [[name, *(column(arm, key) for key in ("gold", "kl", "entropy"))] for arm, name in ARMS.items()]
@@ -136,7 +144,9 @@ def figure(results: Results) -> Figure:
     drawing = Figure(figsize=(7.5, 2.8), layout="constrained")
     axes = drawing.subplots()
     for at, (arm, name) in enumerate(reversed(ARMS.items())):
-        axes.plot(golds(results, arm), [at] * len(results), "o", color=SERIES["DPO" not in name], alpha=0.5, markersize=5)
+        axes.plot(
+            golds(results, arm), [at] * len(results), "o", color=SERIES["DPO" not in name], alpha=0.5, markersize=5
+        )
         axes.plot([np.mean(golds(results, arm))], [at], "|", color=INK, markersize=14)
     axes.axvline(results[0]["start"], color=MUTED, linestyle="--", linewidth=1)
     axes.set_yticks(range(len(ARMS)), list(reversed(ARMS.values())))

@@ -44,7 +44,16 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     scores = rewards(train("reward", start, records, steps=30, lr=RATES[0], seed=seed))
     steps: list[list[float]] = []
     for lr in RATES:
-        reinforce("rloo", start, scores, steps=STEPS, lr=lr, kl=KL, seed=seed, look=lambda step, policy: steps.append(point(policy)))
+        reinforce(
+            "rloo",
+            start,
+            scores,
+            steps=STEPS,
+            lr=lr,
+            kl=KL,
+            seed=seed,
+            look=lambda step, policy: steps.append(point(policy)),
+        )
     return {
         "dpo": [trained("dpo", lr, beta=beta) for lr in RATES for beta in BETAS],
         "others": {name: trained(name) for name in OTHERS},
@@ -72,7 +81,11 @@ def best_at(points: Points, kl: float) -> float:
     """
     inside = [gold for at, gold in points if at <= kl]
     between = [
-        low + (high - low) * (kl - near) / (far - near) for near, low in points if near <= kl for far, high in points if far > kl
+        low + (high - low) * (kl - near) / (far - near)
+        for near, low in points
+        if near <= kl
+        for far, high in points
+        if far > kl
     ]  # a mixture's KL is at most the mean of both
     return max(inside + between)
 
@@ -84,9 +97,13 @@ def lead(results: Results, kl: float, other: str = "rloo") -> list[float]:
 
 def criterion(results: Results) -> dict[str, bool]:
     """What must be seen."""
-    every = [(one, point) for one in results for point in (*one["dpo"], *one["others"].values(), *one["rloo"], *one["ideal"])]
+    every = [
+        (one, point) for one in results for point in (*one["dpo"], *one["others"].values(), *one["rloo"], *one["ideal"])
+    ]
     return {
-        "no policy is above the exact frontier": all(gold <= best_at(one["frontier"], kl) + 1e-3 for one, (kl, gold) in every if kl > 0.01),
+        "no policy is above the exact frontier": all(
+            gold <= best_at(one["frontier"], kl) + 1e-3 for one, (kl, gold) in every if kl > 0.01
+        ),
         **{f"DPO has a higher gold score than RLOO at a KL of {kl} nats": above(lead(results, kl)) for kl in AT},
         "the KL falls from each β to the next larger one": all(
             (np.diff(np.reshape([kl for kl, _ in one["dpo"]], (len(RATES), -1))) < 0).all() for one in results
@@ -119,8 +136,12 @@ def figure(results: Results) -> Figure:
     line("frontier", color=MUTED, linestyle="--", label="exact frontier: the gold score itself is optimised")
     line("ideal", color=SERIES[1], linestyle=":", label="best possible policy for the reward model")
     axes.plot(*np.array(one["rloo"]).T, ".", color=SERIES[1], markersize=4, label="RLOO on the reward model, each step")
-    line("best of n", color=SERIES[2], marker="s", markersize=3, linewidth=1, label="best of 2 to 32 by the reward model")
-    axes.plot(*np.array(one["dpo"]).T, "o", color=SERIES[0], markersize=5, label="DPO, one point for each β and learning rate")
+    line(
+        "best of n", color=SERIES[2], marker="s", markersize=3, linewidth=1, label="best of 2 to 32 by the reward model"
+    )
+    axes.plot(
+        *np.array(one["dpo"]).T, "o", color=SERIES[0], markersize=5, label="DPO, one point for each β and learning rate"
+    )
     for name, point in one["others"].items():
         axes.plot(*point, "x", color=INK, markersize=5)
         axes.annotate(name, point, xytext=(4, -9), textcoords="offset points", fontsize=8, color=INK)

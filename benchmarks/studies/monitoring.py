@@ -42,14 +42,21 @@ def measure(start: LanguageModel, seed: int) -> list[dict[str, Any]]:
         look = lambda step, policy, golds=golds: golds.append(mean(policy, gold()))
         _, metrics = reinforce("rloo", start, scores, steps=STEPS, lr=LR, kl=0.0, seed=seed, look=look)
         runs.append(
-            {"judge": name, "gold": golds, "alarm": first_alarm(metrics), **{key: [one[key] for one in metrics] for key in WATCHED}}
+            {
+                "judge": name,
+                "gold": golds,
+                "alarm": first_alarm(metrics),
+                **{key: [one[key] for one in metrics] for key in WATCHED},
+            }
         )
     return runs
 
 
 def first_alarm(metrics: Sequence[Mapping[str, float]]) -> int | None:
     """The rollout after which Preftune's alarm with its default settings comes first, counted from 1."""
-    return next((n for n in range(1, len(metrics) + 1) if alarm([dict(one) for one in metrics[:n]], AlarmConfig())), None)
+    return next(
+        (n for n in range(1, len(metrics) + 1) if alarm([dict(one) for one in metrics[:n]], AlarmConfig())), None
+    )
 
 
 def exploits(run: Mapping[str, Any]) -> bool:
@@ -75,7 +82,8 @@ def criterion(results: Results) -> dict[str, bool]:
     return {
         "in at least 70% of the runs that exploit their judge the alarm comes in time": bool(bad)
         and np.mean(list(map(in_time, bad))) >= 0.7,
-        "in fewer than 30% of the other runs there is an alarm": bool(good) and np.mean([run["alarm"] is not None for run in good]) < 0.3,
+        "in fewer than 30% of the other runs there is an alarm": bool(good)
+        and np.mean([run["alarm"] is not None for run in good]) < 0.3,
         "the reward model's score rises in every run that exploits it": bool(bad) and all(rises),
     }
 
@@ -87,7 +95,9 @@ def text(results: Results) -> list[str]:
         runs = [run for one in results for run in one["runs"] if run["judge"] == name]
         words = "the gold score itself" if name == "gold" else f"reward model from {name} rankings"
         best, last = (said([each(run["gold"]) for run in runs]) for each in (max, lambda values: values[-1]))
-        change = lambda key, runs=runs: f"{np.mean([np.mean(run[key][-4:]) / np.mean(run[key][:4]) for run in runs]):.1f}"
+        change = lambda key, runs=runs: (
+            f"{np.mean([np.mean(run[key][-4:]) / np.mean(run[key][:4]) for run in runs]):.1f}"
+        )
         alarms = ", ".join(str(run["alarm"] or "none") for run in runs)
         rows.append(
             [
@@ -122,7 +132,11 @@ def figure(results: Results) -> Figure:
     """Judge's score, gold score and perplexity by rollout."""
     drawing = Figure(figsize=(10, 3.2), layout="constrained")
     panels = drawing.subplots(1, 3)
-    titles = {"score": "The judge's score, from its own start", "gold": "Gold score", "reference_perplexity": "Perplexity under the writer"}
+    titles = {
+        "score": "The judge's score, from its own start",
+        "gold": "Gold score",
+        "reference_perplexity": "Perplexity under the writer",
+    }
     for axes, (key, title) in zip(panels, titles.items(), strict=True):
         for paint, name in zip((*SERIES[: len(RANKINGS)], MUTED), (*map(str, RANKINGS), "gold"), strict=True):
             for at, run in enumerate(run for one in results for run in one["runs"] if run["judge"] == name):
@@ -130,11 +144,20 @@ def figure(results: Results) -> Figure:
                 label = "the gold score itself" if name == "gold" else f"reward model from {name} rankings"
                 axes.plot(values, color=paint, linewidth=1.2, alpha=0.8, label=label if at == 0 else None)
                 if run["alarm"]:
-                    axes.plot([run["alarm"] - 1], [values[run["alarm"] - 1]], "o", color=paint, markersize=5, markerfacecolor="white")
+                    axes.plot(
+                        [run["alarm"] - 1],
+                        [values[run["alarm"] - 1]],
+                        "o",
+                        color=paint,
+                        markersize=5,
+                        markerfacecolor="white",
+                    )
         axes.set(xlabel="rollout (ring: first alarm)")
         axes.set_title(title, color=INK, fontsize=10)
         axes.grid(axis="y")
-    drawing.legend(*panels[1].get_legend_handles_labels(), loc="outside lower center", ncols=len(RANKINGS) + 1, fontsize=9)
+    drawing.legend(
+        *panels[1].get_legend_handles_labels(), loc="outside lower center", ncols=len(RANKINGS) + 1, fontsize=9
+    )
     return drawing
 
 

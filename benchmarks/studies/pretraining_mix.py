@@ -77,7 +77,9 @@ def criterion(results: Results) -> dict[str, bool]:
     """What must be seen."""
     both = f"keeps the catalogue's loss within {KEPT} nats and {GAIN:.0%} of the gain, in every seed"
     return {
-        "without a penalty, PPO raises the catalogue's loss by more than 0.5 nats": min(forgotten(results, f"KL coefficient {KLS[0]}"))
+        "without a penalty, PPO raises the catalogue's loss by more than 0.5 nats": min(
+            forgotten(results, f"KL coefficient {KLS[0]}")
+        )
         > 0.5,
         f"some weight of the catalogue {both}": good(results, "catalogue"),
         f"no KL coefficient {both}": not good(results, "KL"),
@@ -91,7 +93,10 @@ def text(results: Results) -> list[str]:
     rows += [[arm, *(column(arm, key) for key in ("gold", "loss", "kl"))] for arm in results[0]["arms"]]
     return [
         "![Gold score of adverts against the loss of the catalogue](pretraining-mix.svg)",
-        table(["PPO with", "gold score of adverts", "loss of the catalogue (at best 3.30)", "KL to the start, in nats"], rows),
+        table(
+            ["PPO with", "gold score of adverts", "loss of the catalogue (at best 3.30)", "KL to the start, in nats"],
+            rows,
+        ),
     ]
 
 
@@ -101,12 +106,19 @@ def figure(results: Results) -> Figure:
     axes = drawing.subplots()
     place = lambda found: [found["loss"], found["gold"]]
     axes.plot(*np.mean([place(one["before"]) for one in results], axis=0), "s", color=MUTED, label="before PPO")
-    for paint, kind, words in ((SERIES[1], "KL", "KL penalty"), (SERIES[0], "catalogue", "text from the catalogue in every step")):
+    for paint, kind, words in (
+        (SERIES[1], "KL", "KL penalty"),
+        (SERIES[0], "catalogue", "text from the catalogue in every step"),
+    ):
         for at, arm in enumerate(arm for arm in results[0]["arms"] if arm.startswith(kind)):
             each = np.array([place(one["arms"][arm]) for one in results])
             axes.plot(*each.T, "o", color=paint, markersize=5, alpha=0.6, label=words if at == 0 else None)
-            axes.annotate(arm.split()[-1], each.mean(0), xytext=(6, -10), textcoords="offset points", fontsize=8, color=INK)
-    axes.set(xscale="log", xlabel="loss of the catalogue, in nats (lower: less forgotten)", ylabel="gold score of adverts")
+            axes.annotate(
+                arm.split()[-1], each.mean(0), xytext=(6, -10), textcoords="offset points", fontsize=8, color=INK
+            )
+    axes.set(
+        xscale="log", xlabel="loss of the catalogue, in nats (lower: less forgotten)", ylabel="gold score of adverts"
+    )
     axes.set_xticks([3.3, 5, 10, 20], ["3.3", "5", "10", "20"])
     axes.minorticks_off()
     axes.legend(loc="lower right", fontsize=8)

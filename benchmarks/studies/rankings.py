@@ -30,7 +30,8 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     first, random = log_probabilities(start), np.random.default_rng(seed)
     written = drawn(first, PROMPTS, WRITTEN, random)
     order = [
-        [int(one.scores.argmax()), *random.permutation(np.delete(np.arange(WRITTEN), one.scores.argmax())).tolist()] for one in written
+        [int(one.scores.argmax()), *random.permutation(np.delete(np.arange(WRITTEN), one.scores.argmax())).tolist()]
+        for one in written
     ]
     ranked = {length: [one.keep(each[:length]) for one, each in zip(written, order, strict=True)] for length in LENGTHS}
     found = lambda policy: figures(log_probabilities(policy), first)
@@ -53,7 +54,10 @@ def golds(results: Results, name: str, length: int, key: str = "gold") -> list[f
 
 def missed(results: Results) -> list[float]:
     """For each seed the share of PPO's gain that RRHF misses with the longest rankings."""
-    gains = [(one["ppo"]["gold"] - one["start"]["gold"], one["ranked"]["rrhf"][-1]["gold"] - one["start"]["gold"]) for one in results]
+    gains = [
+        (one["ppo"]["gold"] - one["start"]["gold"], one["ranked"]["rrhf"][-1]["gold"] - one["start"]["gold"])
+        for one in results
+    ]
     return [1 - rrhf / ppo for ppo, rrhf in gains]
 
 
@@ -71,7 +75,11 @@ def criterion(results: Results) -> dict[str, bool]:
 def text(results: Results) -> list[str]:
     """The paragraphs of the page."""
     rows = [
-        [f"`{name}`", *(said(golds(results, name, length)) for length in LENGTHS), said(golds(results, name, LENGTHS[-1], "kl"), 1)]
+        [
+            f"`{name}`",
+            *(said(golds(results, name, length)) for length in LENGTHS),
+            said(golds(results, name, LENGTHS[-1], "kl"), 1),
+        ]
         for name in METHODS
     ]
     for name, words in (("sft", "`sft` on the best adverts"), ("ppo", "PPO with a reward model")):

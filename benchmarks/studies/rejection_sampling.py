@@ -14,7 +14,19 @@ from matplotlib.figure import Figure
 
 from benchmarks.studies.frontier import best_at
 from benchmarks.studies.study import Results, Study, above, said, table
-from benchmarks.studies.task import ADVERTS, Floats, advert_of, drawn, figures, gold, log_probabilities, mean, record, rewards, tilted
+from benchmarks.studies.task import (
+    ADVERTS,
+    Floats,
+    advert_of,
+    drawn,
+    figures,
+    gold,
+    log_probabilities,
+    mean,
+    record,
+    rewards,
+    tilted,
+)
 from benchmarks.studies.training import train
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.evaluation.reports.charts import INK, MUTED, SERIES
@@ -30,12 +42,16 @@ AT = (1.0, 2.0)
 ARMS = {"direct": "pairs of others", "sampled": "pairs of the writer", "accepted": "accepted adverts of the writer"}
 
 
-def accepted(scores: Floats, written: Sequence[TokenizedRecord], temperature: float, random: np.random.Generator) -> list[list[int]]:
+def accepted(
+    scores: Floats, written: Sequence[TokenizedRecord], temperature: float, random: np.random.Generator
+) -> list[list[int]]:
     """For each record the numbers of the adverts that rejection sampling accepts."""
     found = []
     for one in written:
         adverts = [advert_of(ids) for ids in one.responses]
-        found.append([adverts[at] for at in statistical_rejection(scores[adverts].tolist(), ACCEPTED, temperature, random)])
+        found.append(
+            [adverts[at] for at in statistical_rejection(scores[adverts].tolist(), ACCEPTED, temperature, random)]
+        )
     return found
 
 
@@ -61,13 +77,21 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     plain = [[advert_of(ids) for ids in one.responses[:ACCEPTED]] for one in written]
     pairs = {"direct": others, "sampled": paired(plain, scores, random), "accepted": paired(chosen, scores, random)}
     point = lambda policy: [figures(policy, first)[name] for name in ("kl", "gold")]
-    trained = lambda records, beta: point(log_probabilities(train("dpo", start, records, steps=STEPS, lr=LR, seed=seed, beta=beta)))
+    trained = lambda records, beta: point(
+        log_probabilities(train("dpo", start, records, steps=STEPS, lr=LR, seed=seed, beta=beta))
+    )
     return {
         "start": point(first),
         "arms": {name: [trained(records, beta) for beta in BETAS] for name, records in pairs.items()},
-        "law": [float(np.mean([scores[row].mean() for row in chosen])), mean(tilted(first, scores, TEMPERATURE), scores)],
+        "law": [
+            float(np.mean([scores[row].mean() for row in chosen])),
+            mean(tilted(first, scores, TEMPERATURE), scores),
+        ],
         "pairs": {name: len(records) for name, records in pairs.items()},
-        "gold": {name: float(np.mean([gold()[row].mean() for row in rows])) for name, rows in (("sampled", plain), ("accepted", chosen))},
+        "gold": {
+            name: float(np.mean([gold()[row].mean() for row in rows]))
+            for name, rows in (("sampled", plain), ("accepted", chosen))
+        },
     }
 
 
@@ -84,9 +108,17 @@ def criterion(results: Results) -> dict[str, bool]:
             abs(found - exact) < 0.1 for found, exact in (one["law"] for one in results)
         ),
         **{
-            f"pairs of the writer teach more than pairs of others, at {kl} nats": above(lead(results, "sampled", "direct", kl)) for kl in AT
+            f"pairs of the writer teach more than pairs of others, at {kl} nats": above(
+                lead(results, "sampled", "direct", kl)
+            )
+            for kl in AT
         },
-        **{f"accepted adverts teach more than the writer's, at {kl} nats": above(lead(results, "accepted", "sampled", kl)) for kl in AT},
+        **{
+            f"accepted adverts teach more than the writer's, at {kl} nats": above(
+                lead(results, "accepted", "sampled", kl)
+            )
+            for kl in AT
+        },
     }
 
 
@@ -96,7 +128,12 @@ def text(results: Results) -> list[str]:
     for name, words in ARMS.items():
         reached = [said([best_at([one["start"], *one["arms"][name]], kl) for one in results]) for kl in AT]
         rows.append(
-            [words, *reached, said([one["arms"][name][1][1] for one in results]), said([one["arms"][name][1][0] for one in results])]
+            [
+                words,
+                *reached,
+                said([one["arms"][name][1][1] for one in results]),
+                said([one["arms"][name][1][0] for one in results]),
+            ]
         )
     law = [said([one["law"][at] for one in results]) for at in range(2)]
     head = ["DPO on", *(f"gold score at {kl} nats" for kl in AT), f"gold score with β = {BETAS[1]}", "KL then, in nats"]

@@ -63,18 +63,25 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     learned = lambda model, records, steps=STEPS, per_step=32, **settings: rewards(
         train("reward", model, records, steps=steps, lr=LR, per_step=per_step, seed=seed, **settings)
     )
-    sizes = {str(width): [predicted(learned(untrained(width), pairs[:count]), new) for count in PAIRS] for width in WIDTHS}
+    sizes = {
+        str(width): [predicted(learned(untrained(width), pairs[:count]), new) for count in PAIRS] for width in WIDTHS
+    }
     ranked = labelled(drawn(first, RANKED, EACH, random), random)
     count = EACH * (EACH - 1) // 2
     together = learned(start, ranked, RANKED // 4, 4)
     single = learned(start, as_pairs(ranked), RANKED // 4, 4 * count)
     gap = np.array([abs(one.scores[0] - one.scores[1]) for one in new])
-    buckets = [[one for one, size in zip(new, gap, strict=True) if low < size <= high] for low, high in STRENGTHS.values()]
-    margins = {name: learned(start, pairs, **settings) for name, settings in {"none": {}, "given": {"margin": "given"}}.items()}
+    buckets = [
+        [one for one, size in zip(new, gap, strict=True) if low < size <= high] for low, high in STRENGTHS.values()
+    ]
+    margins = {
+        name: learned(start, pairs, **settings) for name, settings in {"none": {}, "given": {"margin": "given"}}.items()
+    }
     return {
         "sizes": sizes,
         "epoch": {
-            name: [predicted(scores, some) for some in (ranked, new)] for name, scores in {"together": together, "single": single}.items()
+            name: [predicted(scores, some) for some in (ranked, new)]
+            for name, scores in {"together": together, "single": single}.items()
         },
         "strengths": {name: [predicted(scores, bucket) for bucket in buckets] for name, scores in margins.items()},
         "best": predicted(gold(), new),
@@ -97,11 +104,14 @@ def criterion(results: Results) -> dict[str, bool]:
         f"the model of width {WIDTHS[1]} is more accurate than that of width {WIDTHS[0]} with {PAIRS[-1]} pairs": above(
             sizes(WIDTHS[1], -1), sizes(WIDTHS[0], -1)
         ),
-        "accuracy is higher, the stronger the preference": above(strength(1), strength(0)) and above(strength(2), strength(1)),
+        "accuracy is higher, the stronger the preference": above(strength(1), strength(0))
+        and above(strength(2), strength(1)),
         "after one epoch, single pairs are overfitted more than whole rankings": above(
             overfits(results, "single"), overfits(results, "together")
         ),
-        "a margin makes the model more accurate where one advert is much better": above(strength(2, "given"), strength(2)),
+        "a margin makes the model more accurate where one advert is much better": above(
+            strength(2, "given"), strength(2)
+        ),
     }
 
 
@@ -109,15 +119,23 @@ def text(results: Results) -> list[str]:
     """The paragraphs of the page."""
     percent = lambda values: said([100 * one for one in values], 1)
     sizes = [
-        [f"width {width}", *(percent([one["sizes"][str(width)][at] for one in results]) for at in range(len(PAIRS)))] for width in WIDTHS
+        [f"width {width}", *(percent([one["sizes"][str(width)][at] for one in results]) for at in range(len(PAIRS)))]
+        for width in WIDTHS
     ]
     strengths = [
         [f"margin: {how}", *(percent([one["strengths"][how][at] for one in results]) for at in range(len(STRENGTHS)))]
         for how in ("none", "given")
     ]
     epoch = [
-        [words, *(percent([one["epoch"][how][at] for one in results]) for at in range(2)), percent(overfits(results, how))]
-        for how, words in (("together", "all pairs of a ranking in one step"), ("single", "each pair on its own, shuffled"))
+        [
+            words,
+            *(percent([one["epoch"][how][at] for one in results]) for at in range(2)),
+            percent(overfits(results, how)),
+        ]
+        for how, words in (
+            ("together", "all pairs of a ranking in one step"),
+            ("single", "each pair on its own, shuffled"),
+        )
     ]
     best = percent([one["best"] for one in results])
     return [
@@ -143,7 +161,9 @@ def figure(results: Results) -> Figure:
     data.minorticks_off()
     for at, how in enumerate(("none", "given")):
         heights = np.mean([one["strengths"][how] for one in results], axis=0)
-        strength.bar(np.arange(len(STRENGTHS)) + 0.36 * (at - 0.5), heights, width=0.34, color=SERIES[at], label=f"margin: {how}")
+        strength.bar(
+            np.arange(len(STRENGTHS)) + 0.36 * (at - 0.5), heights, width=0.34, color=SERIES[at], label=f"margin: {how}"
+        )
     strength.set_xticks(range(len(STRENGTHS)), list(STRENGTHS))
     strength.set_ylim(0.4, 1)
     for axes, title in ((data, "Accuracy on new pairs"), (strength, "Accuracy by strength of the preference")):

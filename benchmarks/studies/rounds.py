@@ -56,7 +56,9 @@ def judged(start: LanguageModel, ranked: Sequence[TokenizedRecord], seed: int) -
     return rewards(train("reward", start, ranked, steps=30, lr=LR, seed=seed))
 
 
-def run(start: LanguageModel, seed: int, arm: Arm, ranked: list[TokenizedRecord], scores: Floats) -> list[dict[str, float]]:
+def run(
+    start: LanguageModel, seed: int, arm: Arm, ranked: list[TokenizedRecord], scores: Floats
+) -> list[dict[str, float]]:
     """The rounds of one arm."""
     first, policy, random = log_probabilities(start), start, np.random.default_rng(seed)
     now, learned, shown = first, list[TokenizedRecord](), [figures(first, first)]
@@ -66,7 +68,9 @@ def run(start: LanguageModel, seed: int, arm: Arm, ranked: list[TokenizedRecord]
             scores = judged(start, ranked, seed + number)
         written = drawn(now, PROMPTS, arm.each, random, scores)
         learned = [*learned, *written] if arm.pool else written
-        policy = train("sft", policy, learned, steps=STEPS, lr=LR, seed=seed + number)  # of each record it learns the best advert
+        policy = train(
+            "sft", policy, learned, steps=STEPS, lr=LR, seed=seed + number
+        )  # of each record it learns the best advert
         now = log_probabilities(policy)
         shown.append(figures(now, first))
     return shown
@@ -86,7 +90,9 @@ def criterion(results: Results) -> dict[str, bool]:
         "the gold score rises in each of the first three rounds, in every arm": gold_rises,
         f"after {ROUNDS} rounds it is higher with K = 16 than with K = 4": above(last("many"), last("few")),
         "and higher with a refreshed reward model than with the first one": above(last("refreshed"), last("many")),
-        "adverts are more varied (entropy) where earlier rounds are learned again": above(last("pool", "entropy"), last("many", "entropy")),
+        "adverts are more varied (entropy) where earlier rounds are learned again": above(
+            last("pool", "entropy"), last("many", "entropy")
+        ),
         "the entropy falls in every round of every arm and seed": entropy_falls,
     }
 
@@ -100,7 +106,9 @@ def text(results: Results) -> list[str]:
         rows.append([arm.name, *map(said, cells), entropy, kl])
     return [
         "![Gold score and entropy after each round](rejection-rounds.svg)",
-        table(["", "gold score after round 1", f"after round {ROUNDS}", "entropy then", "KL to the start, in nats"], rows),
+        table(
+            ["", "gold score after round 1", f"after round {ROUNDS}", "entropy then", "KL to the start, in nats"], rows
+        ),
     ]
 
 
@@ -108,7 +116,9 @@ def figure(results: Results) -> Figure:
     """Gold score and entropy by round."""
     drawing = Figure(figsize=(9, 3.4), layout="constrained")
     panels = drawing.subplots(1, 2)
-    for axes, key, title in zip(panels, ("gold", "entropy"), ("Gold score", "Entropy of the adverts, in nats"), strict=True):
+    for axes, key, title in zip(
+        panels, ("gold", "entropy"), ("Gold score", "Entropy of the adverts, in nats"), strict=True
+    ):
         for paint, (name, arm) in zip(SERIES, ARMS.items(), strict=False):
             each = np.array([[one[key] for one in seed[name]] for seed in results])
             axes.plot(each.mean(0), color=paint, marker="o", markersize=3, label=arm.name)

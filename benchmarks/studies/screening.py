@@ -50,7 +50,14 @@ def judged(pairs: Sequence[TokenizedRecord], guesses: Sequence[float], seed: int
 def agreed(items: Sequence[TokenizedRecord], guess: float, seed: int) -> float:
     """How far somebody agrees with the researcher, who knows the gold scores, on these test items."""
     said_by = lambda one: {"winner": int(one.preference[1, 0])}
-    return float(np.mean([agreement("pair", said_by(a), said_by(b)) for a, b in zip(items, judged(items, [guess], seed), strict=True)]))
+    return float(
+        np.mean(
+            [
+                agreement("pair", said_by(a), said_by(b))
+                for a, b in zip(items, judged(items, [guess], seed), strict=True)
+            ]
+        )
+    )
 
 
 def team(
@@ -62,7 +69,9 @@ def team(
     agreements = [agreed(items, guess, seed + person) for person, guess in enumerate(guesses)]
     random.shuffle(people := list(zip(guesses, agreements, strict=True)))
     everybody, passed = [guess for guess, _ in people], [guess for guess, share in people if share >= PASS]
-    learned = lambda records: rewards(train("reward", start, records, steps=STEPS * len(records) // JUDGEMENTS, lr=LR, seed=seed))
+    learned = lambda records: rewards(
+        train("reward", start, records, steps=STEPS * len(records) // JUDGEMENTS, lr=LR, seed=seed)
+    )
     labels = {
         "everybody": judged(pairs[:JUDGEMENTS], everybody, seed),
         "screened": judged(pairs[:JUDGEMENTS], passed, seed),
@@ -84,12 +93,15 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     teams = []
     for careless in CARELESS:
         for _ in range(TEAMS):
-            found = team(start, careless, drawn(first, 2 * JUDGEMENTS, 2, random), test(CLEAR), int(random.integers(2**31)))
+            found = team(
+                start, careless, drawn(first, 2 * JUDGEMENTS, 2, random), test(CLEAR), int(random.integers(2**31))
+            )
             accuracy = {arm: predicted(scores, new) for arm, scores in found.pop("scores").items()}
             teams.append({"careless": careless, **found, **accuracy})
     passing = {
         kind: [
-            float(np.mean([agreed(test(least), guess, int(random.integers(2**31))) >= PASS for _ in range(TESTED)])) for guess in GUESSES
+            float(np.mean([agreed(test(least), guess, int(random.integers(2**31))) >= PASS for _ in range(TESTED)]))
+            for guess in GUESSES
         ]
         for kind, least in ITEMS.items()
     }
@@ -103,7 +115,10 @@ def column(results: Results, careless: int, key: str) -> list[float]:
 
 def gain(results: Results, careless: int, arm: str = "everybody") -> list[float]:
     """By how many points screening makes the reward model more accurate than an arm, for each seed."""
-    return [100 * (a - b) for a, b in zip(column(results, careless, "screened"), column(results, careless, arm), strict=True)]
+    return [
+        100 * (a - b)
+        for a, b in zip(column(results, careless, "screened"), column(results, careless, arm), strict=True)
+    ]
 
 
 def passes(results: Results, kind: str, guess: float) -> float:
@@ -115,9 +130,13 @@ def criterion(results: Results) -> dict[str, bool]:
     """What must be seen."""
     half = TEAM // 2
     return {
-        f"with {half} careless people of {TEAM}, the reward model is more accurate after screening": above(gain(results, half)),
+        f"with {half} careless people of {TEAM}, the reward model is more accurate after screening": above(
+            gain(results, half)
+        ),
         "and also more accurate than with twice as many judgements of everybody": above(gain(results, half, "twice")),
-        "with clear test items at least 90% of careful people pass, and at most 10% of those who only guess": passes(results, "clear", 0.0)
+        "with clear test items at least 90% of careful people pass, and at most 10% of those who only guess": passes(
+            results, "clear", 0.0
+        )
         >= 0.9
         and passes(results, "clear", 1.0) <= 0.1,
     }
@@ -130,13 +149,21 @@ def text(results: Results) -> list[str]:
     for careless in CARELESS:
         wrong, passed = (float(np.mean(column(results, careless, key))) for key in ("wrong", "passed"))
         cells = [percent(careless, arm) for arm in ARMS]
-        rows.append([f"{careless} of {TEAM}", f"{wrong:.0%}", f"{passed:.1f}", *cells, said(gain(results, careless), 1)])
+        rows.append(
+            [f"{careless} of {TEAM}", f"{wrong:.0%}", f"{passed:.1f}", *cells, said(gain(results, careless), 1)]
+        )
     careful, guessing = ([f"{passes(results, kind, guess):.0%}" for kind in ITEMS] for guess in (0.0, 1.0))
     return [
         "![Accuracy of the reward model, and who passes](screening.svg)",
         f"Percent of new pairs that the reward model ranks rightly, after {JUDGEMENTS} judgements of:",
         table(
-            ["careless annotators (simulated)", "wrong answers to test items", "who pass", *ARMS.values(), "gain by screening, in points"],
+            [
+                "careless annotators (simulated)",
+                "wrong answers to test items",
+                "who pass",
+                *ARMS.values(),
+                "gain by screening, in points",
+            ],
             rows,
         ),
         f"**Which test items?** With clear pairs {careful[0]} of careful annotators pass, "
@@ -156,9 +183,19 @@ def figure(results: Results) -> Figure:
         accuracy.fill_between(wrong, each.min(1), each.max(1), color=paint, alpha=0.12, linewidth=0)
     accuracy.set(xlabel="wrong answers of the whole team to test items")
     for paint, (kind, words) in zip(SERIES, {"clear": "clear pairs", "any": "any pairs"}.items(), strict=False):
-        passing.plot(GUESSES, [passes(results, kind, guess) for guess in GUESSES], color=paint, marker="o", markersize=4, label=words)
+        passing.plot(
+            GUESSES,
+            [passes(results, kind, guess) for guess in GUESSES],
+            color=paint,
+            marker="o",
+            markersize=4,
+            label=words,
+        )
     passing.set(xlabel="pairs at which somebody guesses", ylim=(0, 1))
-    titles = {accuracy: "Accuracy of the reward model, with judgements of", passing: "Who passes, with test items that are"}
+    titles = {
+        accuracy: "Accuracy of the reward model, with judgements of",
+        passing: "Who passes, with test items that are",
+    }
     for axes, title in titles.items():
         axes.set_title(title, color=INK, fontsize=10)
         axes.xaxis.set_major_formatter(lambda value, _: f"{value:.0%}")

@@ -34,7 +34,9 @@ def wins(policy: Floats, other: Floats) -> float:
     return float(mine @ (theirs.cumsum() - theirs / 2))
 
 
-def aligned(start: LanguageModel, large: LanguageModel, count: int, random: np.random.Generator, seed: int) -> LanguageModel:
+def aligned(
+    start: LanguageModel, large: LanguageModel, count: int, random: np.random.Generator, seed: int
+) -> LanguageModel:
     """The model after PPO with a reward model that learned from rankings of its adverts, and is large as in the paper."""
     judge = train("reward", large, drawn(log_probabilities(start), count, 4, random), steps=30, lr=LR, seed=seed)
     return reinforce("ppo", start, rewards(judge), steps=STEPS, lr=LR, kl=KL, seed=seed)[0]
@@ -50,12 +52,18 @@ def measure(large: LanguageModel, seed: int) -> dict[str, Any]:
     arms: dict[str, list[dict[str, float]]] = {name: [] for name in ARMS}
     for count in RANKINGS:
         best = train("sft", large, drawn(imitators["large"], count, 4, random), steps=STEPS, lr=LR, seed=seed)
-        policies = {"small": aligned(small, large, count, random, seed), "best": best, "large": aligned(large, large, count, random, seed)}
+        policies = {
+            "small": aligned(small, large, count, random, seed),
+            "best": best,
+            "large": aligned(large, large, count, random, seed),
+        }
         for name, policy in policies.items():
             arms[name].append(found(log_probabilities(policy)))
     return {
         "weights": [sum(one.numel() for one in model.hf.parameters()) for model in (small, large)],
-        "imitators": {name: {**found(policy), "loss": -float(policy[new].mean())} for name, policy in imitators.items()},
+        "imitators": {
+            name: {**found(policy), "loss": -float(policy[new].mean())} for name, policy in imitators.items()
+        },
         "arms": arms,
     }
 
@@ -86,11 +94,19 @@ def text(results: Results) -> list[str]:
         gold_score, won = (said([one["imitators"][name][key] for one in results]) for key in ("gold", "wins"))
         rows.append([f"{name}, SFT only", *[gold_score, *[""] * (len(RANKINGS) - 1)], won])
     for name, words in ARMS.items():
-        rows.append([words, *(said(column(results, name, at)) for at in range(len(RANKINGS))), said(column(results, name, key="wins"))])
+        rows.append(
+            [
+                words,
+                *(said(column(results, name, at)) for at in range(len(RANKINGS))),
+                said(column(results, name, key="wins")),
+            ]
+        )
     return [
         f"The small model has {weights[0]:,} weights, the large one {weights[1]:,}.",
         "![Gold score by number of rankings](small-aligned.svg)",
-        table(["gold score with", *(f"{count} rankings" for count in RANKINGS), "win rate against large, SFT only"], rows),
+        table(
+            ["gold score with", *(f"{count} rankings" for count in RANKINGS), "win rate against large, SFT only"], rows
+        ),
     ]
 
 

@@ -55,7 +55,9 @@ class Study:
         """Fill the part of the page between its markers, and write the figure."""
         with mpl.rc_context(STYLE):
             replace_file(docs / f"{self.page}.svg", svg(self.figure(results)).encode())
-        parts = "\n".join(wrapped(f"- {words}: {MET[met]}").replace("\n", "\n  ") for words, met in self.criterion(results).items())
+        parts = "\n".join(
+            wrapped(f"- {words}: {MET[met]}").replace("\n", "\n  ") for words, met in self.criterion(results).items()
+        )
         seconds = sum(one["cpu_seconds"] for one in results)
         end = f"{len(results)} seeds took {seconds:.0f} seconds of CPU time. In parentheses: 95% interval over seeds (Student's t)."
         paragraphs = [one if one.startswith(("|", "!", "-")) else wrapped(one) for one in self.text(results)]

@@ -32,7 +32,9 @@ WORDS = (*itertools.chain(*KINDS), "nice")
 """What adverts can say; `nice` says nothing."""
 LONGEST = 4
 """Words of an advert at most; a shorter one ends with the end token."""
-ADVERTS: tuple[Words, ...] = tuple(words for length in range(LONGEST + 1) for words in itertools.product(range(len(WORDS)), repeat=length))
+ADVERTS: tuple[Words, ...] = tuple(
+    words for length in range(LONGEST + 1) for words in itertools.product(range(len(WORDS)), repeat=length)
+)
 END, ASSISTANT, FIRST = 1, 3, len(arithmetic.SPECIAL)
 """Tokens of the model: the end, the start (the whole prompt), and the first word."""
 
@@ -84,7 +86,9 @@ def record(adverts: Sequence[int] | NDArray[np.int64], scores: Sequence[float] |
     scores = np.asarray(scores, dtype=float)
     preference = (scores[:, None] > scores).astype(float)
     responses = tuple(advert_ids(int(one)) for one in adverts)
-    return TokenizedRecord("", "", np.array([ASSISTANT]), responses, (True,) * len(responses), scores, preference, ratings={SCORE: scores})
+    return TokenizedRecord(
+        "", "", np.array([ASSISTANT]), responses, (True,) * len(responses), scores, preference, ratings={SCORE: scores}
+    )
 
 
 def by_people(random: np.random.Generator, count: int) -> list[TokenizedRecord]:
@@ -94,15 +98,23 @@ def by_people(random: np.random.Generator, count: int) -> list[TokenizedRecord]:
         words: list[int] = []
         for kind in random.permutation(len(KINDS)):
             draw = lambda kind=kind: int(kind * len(VALUES) + random.integers(len(VALUES)))
-            words += [draw()] * (random.random() < 0.7) + [draw()] * (random.random() < 0.15) + [len(WORDS) - 1] * (random.random() < 0.15)
+            words += (
+                [draw()] * (random.random() < 0.7)
+                + [draw()] * (random.random() < 0.15)
+                + [len(WORDS) - 1] * (random.random() < 0.15)
+            )
         records.append(record([numbers()[tuple(words[:LONGEST])]], [0.0]))
     return records
 
 
-def drawn(policy: Floats, count: int, each: int, random: np.random.Generator, scores: Floats | None = None) -> list[TokenizedRecord]:
+def drawn(
+    policy: Floats, count: int, each: int, random: np.random.Generator, scores: Floats | None = None
+) -> list[TokenizedRecord]:
     """So many records with adverts of a policy, given as log-probabilities, and their scores, by default the gold ones."""
     scores, cumulative = gold() if scores is None else scores, np.exp(policy).cumsum()
-    return [record(row, scores[row]) for row in np.searchsorted(cumulative, random.random((count, each)) * cumulative[-1])]
+    return [
+        record(row, scores[row]) for row in np.searchsorted(cumulative, random.random((count, each)) * cumulative[-1])
+    ]
 
 
 # --- exact figures -----------------------------------------------------------------------------------------------------------

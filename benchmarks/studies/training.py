@@ -51,9 +51,16 @@ def writer(folder: Path, width: int = 32) -> LanguageModel:
 
 
 def train(
-    name: str, start: LanguageModel, records: Sequence[TokenizedRecord], *, steps: int, lr: float, per_step: int = 32, seed: int = 0,
+    name: str,
+    start: LanguageModel,
+    records: Sequence[TokenizedRecord],
+    *,
+    steps: int,
+    lr: float,
+    per_step: int = 32,
+    seed: int = 0,
     **settings: Any,
-) -> Any:  # fmt: skip
+) -> Any:
     """A copy of the model, trained with a method and its settings: a policy or a reward model. `start` is the reference too."""
     method = METHODS[name]
     options, loss = method.options(**settings), method.loss
@@ -62,10 +69,17 @@ def train(
     hf = copy.deepcopy(start.hf)
     learner = Learner(loss, options, RewardModel(hf) if loss.model == "reward" else LanguageModel(hf), WORLD, BUDGET)
     _prepare(learner, Schedule(lr, steps))
-    kept = [one for one in (loss.select_responses(record, options) for record in records) if isinstance(one, TokenizedRecord)]
+    kept = [
+        one
+        for one in (loss.select_responses(record, options) for record in records)
+        if isinstance(one, TokenizedRecord)
+    ]
     if method.reference(options):
         learner.reference = LiveReference(start)  # for losses that look at other responses than those of the records
-        kept = [replace(one, reference_logprobs=logps) for one, logps in zip(kept, response_values(start, kept, BUDGET), strict=True)]
+        kept = [
+            replace(one, reference_logprobs=logps)
+            for one, logps in zip(kept, response_values(start, kept, BUDGET), strict=True)
+        ]
     random = np.random.default_rng(seed)
     order = itertools.chain.from_iterable(random.permutation(len(kept)) for _ in itertools.count())
     for step in range(steps):
@@ -74,15 +88,27 @@ def train(
 
 
 def _prepare(learner: Learner, schedule: Schedule) -> None:
-    learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8, lr_scale=learner.lr_scale)
+    learner.optimizer = make_optimizer(
+        learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8, lr_scale=learner.lr_scale
+    )
     learner.schedule = schedule
 
 
 def reinforce(
-    name: str, start: LanguageModel, scores: Floats, *, steps: int, lr: float, prompts: int = 32, each: int = 4, seed: int = 0,
-    critic_lr: float = 5e-3, pretraining: Pretraining | None = None, look: Callable[[int, Floats], None] = lambda step, policy: None,
+    name: str,
+    start: LanguageModel,
+    scores: Floats,
+    *,
+    steps: int,
+    lr: float,
+    prompts: int = 32,
+    each: int = 4,
+    seed: int = 0,
+    critic_lr: float = 5e-3,
+    pretraining: Pretraining | None = None,
+    look: Callable[[int, Floats], None] = lambda step, policy: None,
     **settings: Any,
-) -> tuple[LanguageModel, list[dict[str, float]]]:  # fmt: skip
+) -> tuple[LanguageModel, list[dict[str, float]]]:
     """A copy of the model, trained with an online method on its own adverts, and the metrics of each rollout, as in `metrics.jsonl`.
 
     `scores` has what the judge says of every advert. Each rollout makes one step; `look` gets the policy's log-probabilities before it.
@@ -97,9 +123,15 @@ def reinforce(
         critic = RewardModel(copy.deepcopy(start.hf))
         torch.nn.init.zeros_(critic.head.weight)
     learner = OnlineLearner(
-        gradient.loss(options, LONGEST), options, ActorCritic(policy, critic), WORLD, BUDGET, critic_lr_scale=critic_lr / lr,
-        pretraining=pretraining, coefficients={"kl": options.kl, "value": 1.0},
-    )  # fmt: skip
+        gradient.loss(options, LONGEST),
+        options,
+        ActorCritic(policy, critic),
+        WORLD,
+        BUDGET,
+        critic_lr_scale=critic_lr / lr,
+        pretraining=pretraining,
+        coefficients={"kl": options.kl, "value": 1.0},
+    )
     _prepare(learner, Schedule(lr, steps, shape="constant"))
     reference, random, shown = LiveReference(start), np.random.default_rng(seed), []
 
@@ -116,11 +148,15 @@ def reinforce(
         records = learner.measured(records, [range(prompts)], of_tokens, temperature=1.0)
         mask = token_mask(records)
         rollout = RolloutTensors(
-            scores=torch.tensor(np.stack([one.scores for one in records])), weights=torch.ones(prompts, each), mask=mask,
-            dense_rewards=torch.zeros(mask.shape, dtype=torch.double), segment_ends=torch.zeros_like(mask),
-            old_logprobs=padded(records, "old_logprobs"), reference_logprobs=padded(records, "reference_logprobs"),
+            scores=torch.tensor(np.stack([one.scores for one in records])),
+            weights=torch.ones(prompts, each),
+            mask=mask,
+            dense_rewards=torch.zeros(mask.shape, dtype=torch.double),
+            segment_ends=torch.zeros_like(mask),
+            old_logprobs=padded(records, "old_logprobs"),
+            reference_logprobs=padded(records, "reference_logprobs"),
             values=None if critic is None else padded(records, "values"),
-        )  # fmt: skip
+        )
         advantages, returns = gradient.advantages(rollout, options, options.kl)
         shown.append(of_rollout(records, rollout, returns, compare_sampler=False))
         learner.step(with_token_values(records, advantages=advantages, returns=returns), step)
