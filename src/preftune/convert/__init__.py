@@ -26,7 +26,12 @@ from preftune.errors import UserError, UserErrors
 from preftune.language import Message, t
 from preftune.text import read_text
 
-_TO_FILL_IN = {"model": "YOUR_MODEL", "data": "YOUR_DATA.jsonl", "output": "runs/converted", "judge": "YOUR_REWARD_MODEL"}
+_TO_FILL_IN = {
+    "model": "YOUR_MODEL",
+    "data": "YOUR_DATA.jsonl",
+    "output": "runs/converted",
+    "judge": "YOUR_REWARD_MODEL",
+}
 _TOOLS = "TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP"
 _SECTIONS = r"trl|(peft|quant|optim|dist|kernel)_config|model|policy|tokenizer|dataset|cluster"
 """Sections of other tools whose settings count one by one. Other mappings are the value of one setting."""
@@ -65,11 +70,15 @@ def _converted(old: Old, folder: Path, method: str | None) -> Converted:
     leave_unused(draft)
     draft.fill(RULES)
     if old.others:
-        draft.left[t("the other trainings of this file ({others})", ", ".join(old.others))] = "convert each of them by itself"
+        draft.left[t("the other trainings of this file ({others})", ", ".join(old.others))] = (
+            "convert each of them by itself"
+        )
     missing = _make_valid(draft)
     reasons = dict.fromkeys(draft.left.values())
     left = {reason: [name for name, why in draft.left.items() if why == reason] for reason in reasons}
-    return Converted(old.name, draft.method, _write(draft), draft.carried, tuple(draft.same - {*draft.carried}), left, missing)
+    return Converted(
+        old.name, draft.method, _write(draft), draft.carried, tuple(draft.same - {*draft.carried}), left, missing
+    )
 
 
 # ---------------------------------------------------------------- reading
@@ -81,7 +90,9 @@ def _read(source: str, method: str | None) -> tuple[Old, Path]:
     if " " in source.strip() and not os.path.exists(path):  # `path.exists` fails for a name as long as a command
         return _of_shell(source, "the command", Path(), method)
     if not path.is_file():
-        raise UserError("no such file", where=source, fix='Give a config, a script, or a command in quotes: "trl dpo --beta 0.1".')
+        raise UserError(
+            "no such file", where=source, fix='Give a config, a script, or a command in quotes: "trl dpo --beta 0.1".'
+        )
     text = read_text(path)
     if path.suffix == ".py":
         return python.old_of(text, str(path), method), path.parent
@@ -89,10 +100,16 @@ def _read(source: str, method: str | None) -> tuple[Old, Path]:
         return _of_shell(text, source, path.parent, method)
     settings = _settings(text, str(path))
     if "use" in settings and "model" in settings:
-        raise UserError("this is a config of Preftune already", where=source, fix=t("Run `preftune train {source}`.", source))
+        raise UserError(
+            "this is a config of Preftune already", where=source, fix=t("Run `preftune train {source}`.", source)
+        )
     tool = whose(settings)
     if tool is None or not converted(tool):
-        what = t("this is a config of {tool}, which is not converted", tool) if tool else "this is a config of no known tool"
+        what = (
+            t("this is a config of {tool}, which is not converted", tool)
+            if tool
+            else "this is a config of no known tool"
+        )
         fix = t("Give one of {tools}. `preftune config dpo` lists our settings.", _TOOLS)
         raise UserError(what, where=source, fix=fix)
     return Old(tool, file=path.stem, settings=settings), path.parent
@@ -115,7 +132,9 @@ def _of_shell(text: str, where: str, folder: Path, method: str | None) -> tuple[
     if not trainings:
         fix = t("It must start a training with {tools}. If a script of your own uses TRL, convert that script.", _TOOLS)
         raise UserError("there is no training command of a known tool", where=where, fix=fix)
-    old, *others = sorted(trainings, key=lambda training: method not in (None, training.job))  # that of `method`, or the first
+    old, *others = sorted(
+        trainings, key=lambda training: method not in (None, training.job)
+    )  # that of `method`, or the first
     old.others = [f"{other.name} {other.job or other.file}".strip() for other in others]
     return old, places[-1]
 

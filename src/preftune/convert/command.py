@@ -20,10 +20,16 @@ from preftune.language import t
 def convert(
     old: Annotated[
         str,
-        typer.Argument(metavar="OLD", show_default=False, help="A config, a shell script, a Python script, or a command in quotes."),
+        typer.Argument(
+            metavar="OLD", show_default=False, help="A config, a shell script, a Python script, or a command in quotes."
+        ),
     ],
-    output: Annotated[Path | None, typer.Option(help="File to write. Default: print the config.", show_default=False)] = None,
-    method: Annotated[str | None, typer.Option(help="Kind of training, if OLD doesn't say: sft, dpo, grpo ...", show_default=False)] = None,
+    output: Annotated[
+        Path | None, typer.Option(help="File to write. Default: print the config.", show_default=False)
+    ] = None,
+    method: Annotated[
+        str | None, typer.Option(help="Kind of training, if OLD doesn't say: sft, dpo, grpo ...", show_default=False)
+    ] = None,
 ) -> None:
     """Write a config from one of TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP. Nothing in OLD is run."""
     from preftune.cli.console import progress_console, say

@@ -19,17 +19,31 @@ from preftune.language import t
 
 _ROWS_TO_TRY = 20
 _FIELDS = {
-    **OF_LLAMAFACTORY, "field_instruction": "instruction", "field_input": "input", "field_output": "output", "field_messages": "messages",
-    "field_chosen": "chosen", "field_rejected": "rejected", "field_system": "system",
-}  # fmt: skip
+    **OF_LLAMAFACTORY,
+    "field_instruction": "instruction",
+    "field_input": "input",
+    "field_output": "output",
+    "field_messages": "messages",
+    "field_chosen": "chosen",
+    "field_rejected": "rejected",
+    "field_system": "system",
+}
 """Names of columns in LLaMA-Factory's and axolotl's descriptions of data: the field that our reader knows."""
-_OF_SWIFT = {"query": "prompt", "response": "completion", "rejected_response": "rejected", "solution": "reference_answer"}
+_OF_SWIFT = {
+    "query": "prompt",
+    "response": "completion",
+    "rejected_response": "rejected",
+    "solution": "reference_answer",
+}
 """The same for ms-swift, whose `columns` name the file's column first."""
 
 _KEYS = {
-    "prompt": ("prompt_key", "input_key"), "completion": ("output_key",), "chosen": ("chosen_key",), "rejected": ("rejected_key",),
+    "prompt": ("prompt_key", "input_key"),
+    "completion": ("output_key",),
+    "chosen": ("chosen_key",),
+    "rejected": ("rejected_key",),
     "label": ("label_key",),
-}  # fmt: skip
+}
 """Our field: settings with the name of its column in OpenRLHF, verl and PaddleNLP."""
 _DATA = ("dataset", "datasets", "dataset_name", "data_path", "data_files")
 _LIMIT_IS_OF_ALL = "`data.limit` counts the records of all files together, so each file is used whole"
@@ -53,7 +67,9 @@ def models_and_data(d: Draft, folder: Path) -> None:
         d.set("model", adapter, "an adapter's folder; its base model is found")
     elif isinstance(model := d("model_name_or_path", "model", "model_id_or_path"), str):
         d.set("model", named(model, d.hub))
-    if isinstance(reference := d("ref_model", "ref_model_name_or_path"), str) and reference != d.peek("model_name_or_path", "model"):
+    if isinstance(reference := d("ref_model", "ref_model_name_or_path"), str) and reference != d.peek(
+        "model_name_or_path", "model"
+    ):
         d.set("reference", named(reference, d.hub))
     elif isinstance(reference, str):
         d.same.update(d.written("ref_model", "ref_model_name_or_path"))
@@ -62,7 +78,9 @@ def models_and_data(d: Draft, folder: Path) -> None:
     if parts:
         _columns(d, parts)
         for name in d.old.data_changes:
-            d.left.setdefault(name, t("rows are recognised, not changed by code: see `preftune data show {path}`", parts[0].path))
+            d.left.setdefault(
+                name, t("rows are recognised, not changed by code: see `preftune data show {path}`", parts[0].path)
+            )
         _set(d, "data", parts, _DATA)
     if held_out:
         _set(d, "eval_data", held_out, _HELD_OUT)
@@ -101,8 +119,15 @@ def _parts(d: Draft, folder: Path, names: tuple[str, ...]) -> Iterator[_DataPart
             d.leave(entry.reason, names[0])
         elif tool == "LLaMA-Factory" and not str(entry).endswith((".yaml", ".json", ".jsonl")):
             yield _of_llamafactory(d, str(entry), described)
-        elif tool == "PaddleNLP" and names == _DATA and "dataset_name_or_path" in d.old.settings and not is_data_name(str(entry)):
-            yield _DataPart(f"{entry}/train.json" if str(entry)[0] in "./~" or Path(str(entry)).is_dir() else str(entry))
+        elif (
+            tool == "PaddleNLP"
+            and names == _DATA
+            and "dataset_name_or_path" in d.old.settings
+            and not is_data_name(str(entry))
+        ):
+            yield _DataPart(
+                f"{entry}/train.json" if str(entry)[0] in "./~" or Path(str(entry)).is_dir() else str(entry)
+            )
         else:
             yield _of_word(d, str(entry))
 
@@ -141,7 +166,11 @@ def _of_mapping(d: Draft, entry: Mapping[str, Any]) -> _DataPart:
     if isinstance(kind, str) and re.fullmatch(r"(?!chat_template|chatml|llama3)\w+\.\w+", kind):
         text = "rows are recognised, not changed by code ({kind}): see `preftune data show {path}`"
         d.left.setdefault("datasets.type", t(text, kind, path))
-    columns = {_FIELDS[name]: str(column) for name, column in described.items() if name in _FIELDS and column and _FIELDS[name] != column}
+    columns = {
+        _FIELDS[name]: str(column)
+        for name, column in described.items()
+        if name in _FIELDS and column and _FIELDS[name] != column
+    }
     return _DataPart(path, limit, columns)
 
 
@@ -223,4 +252,6 @@ def _try(d: Draft, key: str, paths: list[str]) -> None:
                 d.values.pop(f"{key}.columns", None)
                 d.same.update(d.sources.pop(f"{key}.columns", ()))
             return
-    d.left.setdefault(key, t("the file is not understood yet, see `preftune data show {file}`: {what}", local[0], problem.what))
+    d.left.setdefault(
+        key, t("the file is not understood yet, see `preftune data show {file}`: {what}", local[0], problem.what)
+    )

@@ -61,7 +61,11 @@ class Draft:
         self.method, self.kind = method, find(method).config
         self.rows = {row.key: row for row in keys(self.kind)}
         jobs = tools()[self.old.tool].jobs
-        defaults = {**self._defaults, **jobs.get(method, {}), **jobs.get("full" if self.peek("tuner_type") == "full" else "", {})}
+        defaults = {
+            **self._defaults,
+            **jobs.get(method, {}),
+            **jobs.get("full" if self.peek("tuner_type") == "full" else "", {}),
+        }
         self._defaults = {key: value for name in defaults for key, value in self._meaning(name, defaults[name]).items()}
         for own, name in self._names.items():
             meaning = self._meaning(name, self.old.settings[own])
@@ -109,7 +113,15 @@ class Draft:
     def texts(self, *names: str) -> list[str]:
         """The same for texts: one, several between commas, or a list."""
         value = self(*names)
-        values = value.split(",") if isinstance(value, str) else value if isinstance(value, list) else [] if value is None else [value]
+        values = (
+            value.split(",")
+            if isinstance(value, str)
+            else value
+            if isinstance(value, list)
+            else []
+            if value is None
+            else [value]
+        )
         for item in values:
             if isinstance(item, Computed):
                 self.leave(item.reason, *names)
@@ -128,7 +140,11 @@ class Draft:
     def fill(self, rules: Mapping[str, Rule]) -> None:
         """Set all our keys from the old settings: by a rule, or else by the table of names alone. Then say what became of the others."""
         for key in dict.fromkeys((*rules, *self.rows)):
-            if key in self.rows and key not in self._closed and not any(f"{key}.".startswith(f"{done}.") for done in self.values):
+            if (
+                key in self.rows
+                and key not in self._closed
+                and not any(f"{key}.".startswith(f"{done}.") for done in self.values)
+            ):
                 self._asked = []
                 found = rules[key](self) if key in rules else self.by_name(key)
                 self.set(key, *(found if isinstance(found, tuple) else (found,)))
@@ -138,7 +154,11 @@ class Draft:
     def by_name(self, key: str) -> Any:
         """Our key's value by the table of names alone."""
         by_default = not self.written(key) and key.startswith(("method.", "rollout."))
-        return None if self.rows[key].section else (self(key), t("the default of {tool}", self.old.name) if by_default else "")
+        return (
+            None
+            if self.rows[key].section
+            else (self(key), t("the default of {tool}", self.old.name) if by_default else "")
+        )
 
     def claim(self, *names: str) -> None:
         """Count these as asked for, whatever they say."""
@@ -178,7 +198,11 @@ class Draft:
         """Say what became of an old setting that no value comes from."""
         answer = self._answer(name := self._names[own])
         key, note = (answer.key, answer.note) if answer else ("", "")
-        taken = next((one for one in self.values if f"{one}.".startswith(f"{key}.")), "") if answer and answer.ours(value) else ""
+        taken = (
+            next((one for one in self.values if f"{one}.".startswith(f"{key}.")), "")
+            if answer and answer.ours(value)
+            else ""
+        )
         is_off = value is False or value in ("none", "no") or (value == 0 and answer and not key)
         if isinstance(value, Computed):
             self.left[own] = value.reason
@@ -187,9 +211,13 @@ class Draft:
         elif taken and answer and as_yaml(self.values[taken]) == as_yaml(answer.ours(value)[key]):
             self.sources[taken].append(own)
         elif taken:
-            self.left[own] = t("`{taken}` comes from {sources}", taken, ", ".join(self.sources[taken]) or t("elsewhere"))
+            self.left[own] = t(
+                "`{taken}` comes from {sources}", taken, ", ".join(self.sources[taken]) or t("elsewhere")
+            )
         else:
-            self.left[own] = t("here it is `{key}`. {note}", key, t(note)) if key else note or "there is no such setting"
+            self.left[own] = (
+                t("here it is `{key}`. {note}", key, t(note)) if key else note or "there is no such setting"
+            )
 
     @property
     def carried(self) -> dict[str, str]:

@@ -23,7 +23,9 @@ def _by_word(table: Mapping[str, str]) -> Mapping[str, str]:
 _JOBS = _by_word(_READ["trainings"])
 _WORDS = ("stage", "rlhf_type", "rl", "advantage_estimator")
 _IN_A_NAME = re.compile(rf"(?<![a-z])({'|'.join(sorted(_JOBS, key=len, reverse=True))})(?![a-z])")
-_SOMETHING_ELSE = re.compile(r"(?<![a-z])(online|nash|xpo|emb|embedding|reranker|distill|predict|infer|eval|export|merge)(?![a-z])")
+_SOMETHING_ELSE = re.compile(
+    r"(?<![a-z])(online|nash|xpo|emb|embedding|reranker|distill|predict|infer|eval|export|merge)(?![a-z])"
+)
 """What makes the name of a script or config another one: online_dpo is not dpo."""
 _LOSSES = {job: _by_word(losses) for job, losses in _READ["losses"].items()}
 _DISTILLATION = ("gkd", "kd", "distillation.enabled")
@@ -52,7 +54,9 @@ def choose_method(d: Draft, chosen: str | None) -> None:
         raise UserError(what, fix="`preftune sample` answers prompts, and `preftune evaluate` measures.")
     if d.has("export_dir", "peft_config.export_dir"):
         raise UserError("this config writes a model and trains nothing", fix="`preftune export` does that.")
-    kind = next((word for name, word in (("process_reward_model", "prm"), ("reward_model", "rm")) if d.peek(name) is True), "")
+    kind = next(
+        (word for name, word in (("process_reward_model", "prm"), ("reward_model", "rm")) if d.peek(name) is True), ""
+    )
     said = [str(value) for name in _WORDS if (value := d.peek(name)) is not None]
     word = str(chosen or kind or old.job or next(iter(said), ""))
     job = _JOBS.get(word) if word else _of_file(d)
@@ -71,7 +75,13 @@ def choose_method(d: Draft, chosen: str | None) -> None:
         job = "cdpo"
     if job == "dpo" and d.peek("ipo"):
         job = "ipo"
-    deciding = (*_WORDS, "process_reward_model", "importance_sampling_level", "ipo", *(["reward_model"] if kind else []))
+    deciding = (
+        *_WORDS,
+        "process_reward_model",
+        "importance_sampling_level",
+        "ipo",
+        *(["reward_model"] if kind else []),
+    )
     d.choose(job)
     if "method.loss_average" not in d.rows or old.tool in ("verl", "OpenRLHF online"):  # elsewhere it is that too
         deciding = (*deciding, "loss_type", "dpo_loss_type")
@@ -97,7 +107,9 @@ def _by_loss(d: Draft, job: str) -> str:
     if job == "kto" and old.tool == "LLaMA-Factory":  # there the setting is for pairs alone
         return job
     if any(isinstance(old.settings[own], Computed) for own in d.written(*names)):
-        raise UserError(t("only a run of the script knows its loss ({names})", names[0]), fix="Write the loss into the old file.")
+        raise UserError(
+            t("only a run of the script knows its loss ({names})", names[0]), fix="Write the loss into the old file."
+        )
     if job not in _LOSSES or not losses:
         return job
     if unknown := [one for one in losses if one not in known]:

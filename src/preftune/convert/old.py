@@ -62,7 +62,9 @@ def tools() -> Mapping[str, Tool]:
         names = {own: ours for ours, owns in table.get("names", {}).items() for own in owns.split()}
         names |= {own: ours for own, ours in like.names.items() if own not in names}
         sections = (*sorted(table.get("sections", "").split(), key=len, reverse=True), *like.sections)
-        made[name] = Tool(names, sections, table.get("defaults", {}), table.get("jobs", {}), frozenset(table.get("marks", "").split()))
+        made[name] = Tool(
+            names, sections, table.get("defaults", {}), table.get("jobs", {}), frozenset(table.get("marks", "").split())
+        )
     return made
 
 
@@ -128,9 +130,11 @@ _TRAININGS = {
     r"\S*openrlhf[./]cli[./]train_(\w+?)(?:_ray)?(?:\.py)?": "OpenRLHF",
     r"\S*\b(?:verl|recipe)[./]\S*?(sft_trainer|main_(?!gen|eval)\w+?)(?:_ray)?(?:\.py)?": "verl",
     r"trl (?!env|vllm-serve|skills|chat)([a-z_]+)": "TRL",
-}  # fmt: skip
+}
 """What one or two words of a command are: the tool. The group is the tool's word for the training."""
-_OF_TRL = re.compile(r"sft|dpo|kto|grpo|rloo|reward_modeling|reward|ppo|orpo|cpo|prm|online_dpo|nash_md|gkd|sdpo|xpo|bco|gold")
+_OF_TRL = re.compile(
+    r"sft|dpo|kto|grpo|rloo|reward_modeling|reward|ppo|orpo|cpo|prm|online_dpo|nash_md|gkd|sdpo|xpo|bco|gold"
+)
 """The example scripts of TRL."""
 
 
@@ -159,14 +163,20 @@ def training_of(command: Command, read: ReadConfig, folder: Path) -> Old | None:
 
 
 def _imports_trl(script: Path) -> bool:
-    return script.is_file() and bool(re.search(r"^\s*(from|import) trl\b", script.read_text(errors="replace"), re.MULTILINE))
+    return script.is_file() and bool(
+        re.search(r"^\s*(from|import) trl\b", script.read_text(errors="replace"), re.MULTILINE)
+    )
 
 
-def _read(old: Old, words: Sequence[str], place: int, start: int, variables: Mapping[str, str], read: ReadConfig) -> Old:
+def _read(
+    old: Old, words: Sequence[str], place: int, start: int, variables: Mapping[str, str], read: ReadConfig
+) -> Old:
     """Fill in the settings of a training: those of its config files, then those of its command."""
     launcher, _ = _arguments(words[:place])
     settings, rest = _arguments(words[start:])
-    counts = [_count(settings.pop(name, launcher.get(name))) for name in _PROCESSES] + [_count(variables.get("NPROC_PER_NODE"))]
+    counts = [_count(settings.pop(name, launcher.get(name))) for name in _PROCESSES] + [
+        _count(variables.get("NPROC_PER_NODE"))
+    ]
     gpus = next(filter(None, counts), None)
     nodes = [_count(settings.pop(name, launcher.get(name))) for name in _MACHINES] + [_count(variables.get("NNODES"))]
     if gpus is not None and not counts[0]:  # accelerate's num_processes counts those of all machines
@@ -209,7 +219,9 @@ def _arguments(words: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
             settings[key[2:].replace("-", "_")] = _value(value) if equals else True
         elif name:
             before = settings[name]
-            settings[name] = _value(word) if before is True else [*(before if isinstance(before, list) else [before]), _value(word)]
+            settings[name] = (
+                _value(word) if before is True else [*(before if isinstance(before, list) else [before]), _value(word)]
+            )
         elif equals and re.fullmatch(r"\+{0,2}[\w.]+", key) and not os.path.exists(word):
             settings[key.lstrip("+")] = _value(value)
         else:

@@ -38,7 +38,11 @@ def old_of(text: str, name: str, method: str | None = None) -> Old:
     kinds = {kind: call for kind, what, call in reversed(made) if what == "Trainer"}
     kinds = kinds or {kind: call for kind, what, call in reversed(made) if kind not in _OTHER_CONFIGS}
     if not kinds:
-        raise UserError("there is no trainer of TRL in this script", where=name, fix="Give the file that makes a DPOConfig or the like.")
+        raise UserError(
+            "there is no trainer of TRL in this script",
+            where=name,
+            fix="Give the file that makes a DPOConfig or the like.",
+        )
     job, *others = sorted(kinds, key=lambda kind: (_JOBS.get(kind, kind.lower()) != method, kinds[kind].lineno))
     old = Old("TRL", _JOBS.get(job, job.lower()), others=[f"{other}Trainer" for other in others])
     adapts = not others or any(word.arg == "peft_config" for word in kinds[job].keywords)
@@ -59,7 +63,13 @@ def old_of(text: str, name: str, method: str | None = None) -> Old:
 
 
 def _called(call: ast.Call) -> str:
-    return call.func.attr if isinstance(call.func, ast.Attribute) else call.func.id if isinstance(call.func, ast.Name) else ""
+    return (
+        call.func.attr
+        if isinstance(call.func, ast.Attribute)
+        else call.func.id
+        if isinstance(call.func, ast.Name)
+        else ""
+    )
 
 
 class _Script:
@@ -68,8 +78,17 @@ class _Script:
     def __init__(self, tree: ast.Module, name: str) -> None:
         self.name = name
         self.calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call)]
-        self.defined = {node.name for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)}
-        run = [node for part in tree.body if not isinstance(part, ast.FunctionDef | ast.ClassDef | ast.If) for node in ast.walk(part)]
+        self.defined = {
+            node.name
+            for node in ast.walk(tree)
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+        }
+        run = [
+            node
+            for part in tree.body
+            if not isinstance(part, ast.FunctionDef | ast.ClassDef | ast.If)
+            for node in ast.walk(part)
+        ]
         self.trains_on_import = any(isinstance(node, ast.Call) and _called(node) == "train" for node in run)
         self.names: dict[str, ast.expr] = {}
         self.later: dict[str, list[ast.expr]] = {}
@@ -106,7 +125,11 @@ class _Script:
         node = self.meaning(node)
         if isinstance(node, ast.BinOp) and type(node.op) in SUMS:
             left, right = self.value(node.left), self.value(node.right)
-            if isinstance(left, int | float) and isinstance(right, int | float) and (right or type(node.op) not in (ast.Div, ast.FloorDiv)):
+            if (
+                isinstance(left, int | float)
+                and isinstance(right, int | float)
+                and (right or type(node.op) not in (ast.Div, ast.FloorDiv))
+            ):
                 return SUMS[type(node.op)](left, right)
         if isinstance(node, ast.List | ast.Tuple):
             return [self.value(item) for item in node.elts]
@@ -120,7 +143,9 @@ class _Script:
     def keywords(self, call: ast.Call) -> dict[str, Any]:
         """The arguments by name; `**more` is one whose value only the script knows."""
         named = {word.arg: self.value(word.value) for word in call.keywords if word.arg}
-        return named | {f"**{code}": Computed(code) for code in (ast.unparse(word.value) for word in call.keywords if not word.arg)}
+        return named | {
+            f"**{code}": Computed(code) for code in (ast.unparse(word.value) for word in call.keywords if not word.arg)
+        }
 
     def trainer(self, call: ast.Call) -> dict[str, Any]:
         """What a trainer gets beside its config, and what the script changes in that."""
@@ -129,7 +154,10 @@ class _Script:
             given.setdefault("model", call.args[0])
         settings: dict[str, Any] = {}
         if (config := given.get("args")) is not None:
-            made, changed = self.meaning(config), self.attributes.get(config.id, {}) if isinstance(config, ast.Name) else {}
+            made, changed = (
+                self.meaning(config),
+                self.attributes.get(config.id, {}) if isinstance(config, ast.Name) else {},
+            )
             settings |= self.keywords(made) if isinstance(made, ast.Call) else {}
             settings |= {name: self.value(node) for name, node in changed.items()}
         for name, node in given.items():
@@ -141,7 +169,9 @@ class _Script:
                 settings |= self._data(node, "dataset_name" if name == "train_dataset" else name)
             elif name in ("reward_funcs", "tools"):
                 several = self.meaning(node)
-                settings[name] = [self._own(item) for item in (several.elts if isinstance(several, ast.List | ast.Tuple) else [node])]
+                settings[name] = [
+                    self._own(item) for item in (several.elts if isinstance(several, ast.List | ast.Tuple) else [node])
+                ]
             elif name == "environment_factory":
                 settings["environment"] = self._own(node)
                 if "reward_funcs" not in given:
@@ -156,7 +186,9 @@ class _Script:
         if isinstance(node, ast.Subscript):  # model, tokenizer = ...
             return self._model(node.value)
         if isinstance(node, ast.Call) and _called(node) == "from_pretrained":
-            named = [word.value for word in node.keywords if word.arg in ("model_name", "pretrained_model_name_or_path")]
+            named = [
+                word.value for word in node.keywords if word.arg in ("model_name", "pretrained_model_name_or_path")
+            ]
             return self._model([*node.args, *named][0]) if node.args or named else self.value(node)
         return self.value(node)
 

@@ -25,14 +25,20 @@ _MEMORY = "needs pip install 'preftune[memory]'"
 
 def leave_unused(d: Draft) -> None:
     """Name what had no effect in the old tool either, and what is never needed here."""
-    kind = "full" if d.has("model_class", "dist_config.name") and not d.has("finetuning_type") else str(d.peek(*_KINDS) or "full")
+    kind = (
+        "full"
+        if d.has("model_class", "dist_config.name") and not d.has("finetuning_type")
+        else str(d.peek(*_KINDS) or "full")
+    )
     by_rank = d.old.tool.startswith(("OpenRLHF", "verl")) and d.peek("lora.rank")
     if not (by_rank or d.peek("use_peft", "use_lora") or kind in ("lora", "qlora")):
         if kind != "full":
             d.leave(t("there is only LoRA or all weights, not {kind}: this config trains all weights", kind), *_KINDS)
         d.same.update(d.written(*_KINDS))
         d.leave("4-bit weights need LoRA", "load_in_4bit", "quantization_bit", "quant_bits")
-        d.leave("it has no effect without LoRA", *(key for key in d.rows if key.startswith("lora.")), "lora_target_linear")
+        d.leave(
+            "it has no effect without LoRA", *(key for key in d.rows if key.startswith("lora.")), "lora_target_linear"
+        )
     if not d.peek("sync_ref_model"):
         d.leave("it has no effect without sync_ref_model", "reference_sync.every", "reference_sync.mix")
     if not d.peek("dynamic_sample"):
@@ -44,7 +50,10 @@ def leave_unused(d: Draft) -> None:
     if d.peek("lr_scheduler_type") == "constant":
         d.leave("the learning rate is constant", "cosine_min_lr_ratio", "min_lr_ratio", "min_lr")
     if d.peek("max_length", "max_completion_length") is None and d.written("max_length"):
-        d.leave(t("there is always a limit: {default} tokens, unless you set `max_length`", d.rows["max_length"].default), "max_length")
+        d.leave(
+            t("there is always a limit: {default} tokens, unless you set `max_length`", d.rows["max_length"].default),
+            "max_length",
+        )
     if not str(d.peek(*_TEMPLATES)).endswith((".jinja", ".jinja2", ".j2")):
         d.leave("the model's own chat template is used", *_TEMPLATES)
     if system := d.peek("system"):
@@ -66,7 +75,9 @@ def _max_length(d: Draft) -> Any:
     if not length:
         return whole
     d.claim("max_prompt_length")
-    return whole if length == whole else max(whole or 0, (d.number("max_prompt_length") or 512) + length), "prompt and response together"
+    return whole if length == whole else max(
+        whole or 0, (d.number("max_prompt_length") or 512) + length
+    ), "prompt and response together"
 
 
 def _tokens(d: Draft) -> Any:
@@ -77,7 +88,11 @@ def _tokens(d: Draft) -> Any:
 
 def _gpus(d: Draft) -> int:
     """GPUs with a part of the data each."""
-    parts = (d.peek("tensor_parallel_degree") or 1) * (d.peek("pipeline_parallel_degree") or 1) if d.old.tool == "PaddleNLP" else 1
+    parts = (
+        (d.peek("tensor_parallel_degree") or 1) * (d.peek("pipeline_parallel_degree") or 1)
+        if d.old.tool == "PaddleNLP"
+        else 1
+    )
     return max(1, (d.old.gpus or 1) // max(1, parts))
 
 
@@ -86,10 +101,15 @@ def _prompts(d: Draft) -> Any:
     responses, gpus = d.values.get("rollout.n", 1), _gpus(d)
     if counted := d.number("responses_per_step"):
         d.claim("rollout.n")
-        return max(1, counted // responses), f"{counted} responses, {responses} to a prompt" if responses > 1 else "over all GPUs"
+        return max(
+            1, counted // responses
+        ), f"{counted} responses, {responses} to a prompt" if responses > 1 else "over all GPUs"
     if (prompts := d.number("prompts_per_step") or 0) > 0 or (prompts := d.peek("prompts_per_rollout")):
         return prompts, "over all GPUs"
-    each, accumulated = d.number("per_device_train_batch_size", "batch_size") or 1, d.number("gradient_accumulation_steps")
+    each, accumulated = (
+        d.number("per_device_train_batch_size", "batch_size") or 1,
+        d.number("gradient_accumulation_steps"),
+    )
     usual = math.ceil(16 / (each * gpus)) if d.old.tool == "ms-swift" and "rollout.n" not in d.rows else 1
     accumulated = accumulated or max(1, usual)
     words = f"{each} per GPU x {accumulated} accumulation steps" + (f" x {gpus} GPUs" if gpus > 1 else "")
@@ -149,7 +169,11 @@ def _least(d: Draft) -> Any:
         return None
     more = d("lr_scheduler_kwargs") if isinstance(d.peek("lr_scheduler_kwargs"), dict) else {}
     lr, lowest = d.number("lr"), d.number("min_lr") or more.get("min_lr")
-    least = d.number("cosine_min_lr_ratio", "min_lr_ratio") or more.get("min_lr_rate") or (lowest / lr if lowest and lr else 0.0)
+    least = (
+        d.number("cosine_min_lr_ratio", "min_lr_ratio")
+        or more.get("min_lr_rate")
+        or (lowest / lr if lowest and lr else 0.0)
+    )
     return round(least, 6), "the learning rate ends at " + (f"{least:g} of its peak" if least else "0")
 
 
@@ -184,7 +208,11 @@ def _targets(d: Draft) -> Any:
 
 
 def _base(d: Draft) -> Any:
-    four = d("lora.base") == "nf4" or str(d("quantization_bit", "quant_bits")) in ("4", "nf4") or d.peek("adapter") == "qlora"
+    four = (
+        d("lora.base") == "nf4"
+        or str(d("quantization_bit", "quant_bits")) in ("4", "nf4")
+        or d.peek("adapter") == "qlora"
+    )
     return ("nf4", f"QLoRA; {_MEMORY}") if four else None
 
 
@@ -216,10 +244,15 @@ def _kl(d: Draft) -> Any:
     verl = d.old.tool == "verl"
     in_loss = d.peek("kl_loss_coef") if not verl or d.peek("use_kl_loss") else 0.0
     in_reward = d.peek("init_kl_coef") if not verl or d.peek("use_kl_in_reward") else 0.0
-    names = ("kl_loss_coef", "use_kl_loss" if verl else ""), ("method.kl", "use_kl_in_reward" if verl else "use_kl_loss")
+    names = (
+        ("kl_loss_coef", "use_kl_loss" if verl else ""),
+        ("method.kl", "use_kl_in_reward" if verl else "use_kl_loss"),
+    )
     used, other = names if in_loss or (verl and d.peek("use_kl_loss") and not in_reward) else reversed(names)
     d.claim(*used)
-    d.leave("there is one KL term, and the other one counts" if in_loss and in_reward else "this KL term was off", *other)
+    d.leave(
+        "there is one KL term, and the other one counts" if in_loss and in_reward else "this KL term was off", *other
+    )
     return float(in_loss or in_reward or 0.0)
 
 
@@ -234,7 +267,10 @@ def _sft_weight(d: Draft) -> Any:
 
 
 def _gamma_ratio(d: Draft) -> Any:
-    margin, beta = d.number("simpo_gamma", "gamma_beta_ratio"), d.number("method.beta") or float(d.rows["method.beta"].default)
+    margin, beta = (
+        d.number("simpo_gamma", "gamma_beta_ratio"),
+        d.number("method.beta") or float(d.rows["method.beta"].default),
+    )
     return None if margin is None else (round(margin / beta, 4), f"gamma {margin:g} / beta {beta:g}")
 
 
@@ -262,7 +298,9 @@ def _judge(d: Draft) -> Any:
     """Rules, functions and reward models; several become the parts of one judge."""
     functions = d.peek("reward_funcs")
     models, comment = ("reward_model", "reward_model_name_or_path", "reward_model_path"), ""
-    servers = [name for name in ("remote_rm_url", "reward_server") if "://" in str(d.peek(name))]  # else it is a file with a function
+    servers = [
+        name for name in ("remote_rm_url", "reward_server") if "://" in str(d.peek(name))
+    ]  # else it is a file with a function
     if servers:
         names = d.texts(*servers)
         d.leave("the reward server gives the scores", *models, "use_rm_server")
@@ -281,7 +319,9 @@ def _judge(d: Draft) -> Any:
         return next(iter(judges.values()), d("judge")), comment
     weights = d("reward_weights")
     if isinstance(weights, list) and isinstance(functions, list) and len(weights) == len(functions):
-        weights = [weight for weight, function in zip(weights, functions, strict=True) if not isinstance(function, Computed)]
+        weights = [
+            weight for weight, function in zip(weights, functions, strict=True) if not isinstance(function, Computed)
+        ]
     if isinstance(weights, list) and len(weights) == len(judges):
         return {"parts": judges, "weights": dict(zip(judges, map(float, weights), strict=True))}
     if weights:
@@ -329,10 +369,14 @@ RULES: dict[str, Callable[[Draft], Any]] = {
     "betas": _betas,
     "optimizer": lambda d: (d("optimizer") or "adamw", _MEMORY if d("optimizer") == "adamw_8bit" else ""),
     "lora.rank": _rank,
-    "lora.alpha": lambda d: d.number("lora.alpha") or (2 * d.values["lora.rank"] if d.old.tool in ("LLaMA-Factory", "PaddleNLP") else None),
+    "lora.alpha": lambda d: (
+        d.number("lora.alpha") or (2 * d.values["lora.rank"] if d.old.tool in ("LLaMA-Factory", "PaddleNLP") else None)
+    ),
     "lora.targets": _targets,
     "lora.base": _base,
-    "eval_fraction": lambda d: share if 0 < (share := d.number("val_size", "val_set_size", "eval_fraction") or 0) < 1 else None,
+    "eval_fraction": lambda d: (
+        share if 0 < (share := d.number("val_size", "val_set_size", "eval_fraction") or 0) < 1 else None
+    ),
     "eval_every": _every("eval_every", "eval_strategy", "evaluation_strategy"),
     "save_every": _every("save_every", "save_strategy"),
     "best_mode": lambda d: {True: "max", False: "min"}.get(d("greater_is_better"), d("best_mode")),
@@ -344,7 +388,9 @@ RULES: dict[str, Callable[[Draft], Any]] = {
     "method.missing_eos": _missing_eos,
     "method.redraw": lambda d: (d.number("max_resample_times") or 3) if d("dynamic_sample") else None,
     "method.overlong": _overlong,
-    "method.scale": lambda d: "none" if d("no_advantage_std_norm") or d.peek("advantage_estimator") == "dr_grpo" else d("method.scale"),
+    "method.scale": lambda d: (
+        "none" if d("no_advantage_std_norm") or d.peek("advantage_estimator") == "dr_grpo" else d("method.scale")
+    ),
     "method.clip": _clip,
     "method.clip_high": _clip_high,
     "method.reward_clip": _reward_clip,

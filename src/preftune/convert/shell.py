@@ -25,12 +25,21 @@ _BREAK, _QUOTED = "\x1f", "\x1e"
 """Where an expanded word is divided, and a sign that keeps one which is empty."""
 _MOST_COMMANDS = 20_000
 _NUMBERS: dict[str, Callable[[int, int], bool]] = {
-    "-eq": int.__eq__, "-ne": int.__ne__, "-lt": int.__lt__, "-le": int.__le__, "-gt": int.__gt__, "-ge": int.__ge__,
-}  # fmt: skip
+    "-eq": int.__eq__,
+    "-ne": int.__ne__,
+    "-lt": int.__lt__,
+    "-le": int.__le__,
+    "-gt": int.__gt__,
+    "-ge": int.__ge__,
+}
 SUMS: dict[type[ast.operator], Callable[[Any, Any], Any]] = {
-    ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Div: operator.truediv, ast.FloorDiv: operator.floordiv,
+    ast.Add: operator.add,
+    ast.Sub: operator.sub,
+    ast.Mult: operator.mul,
+    ast.Div: operator.truediv,
+    ast.FloorDiv: operator.floordiv,
     ast.Mod: operator.mod,
-}  # fmt: skip
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +76,9 @@ class Script:
     def _run(self, node: Node) -> bool | None:
         self._depth += 1
         if self._depth > 300 or len(self.commands) > _MOST_COMMANDS:
-            raise UserError("the script calls itself or repeats too much to be read", fix="Give the command that trains, in quotes.")
+            raise UserError(
+                "the script calls itself or repeats too much to be read", fix="Give the command that trains, in quotes."
+            )
         try:
             known = getattr(self, f"_{node.type}", None)
             return known(node) if known else self._all(node.named_children)
@@ -86,7 +97,9 @@ class Script:
     def _variable_assignment(self, node: Node) -> bool:
         name, value = node.named_children[0], node.child_by_field_name("value")
         old = self._variables.get(_text(name), [])
-        new: str | list[str] = "" if value is None else self._words(value) if value.type == "array" else self._value(value)
+        new: str | list[str] = (
+            "" if value is None else self._words(value) if value.type == "array" else self._value(value)
+        )
         if any(child.type == "+=" for child in node.children):
             new = [*([old] if isinstance(old, str) else old), *new] if isinstance(new, list) else f"{_first(old)}{new}"
         self._variables[_text(name)] = new
@@ -105,10 +118,15 @@ class Script:
 
     def _if_statement(self, node: Node) -> bool | None:
         possible: list[list[Node]] = []
-        parts = [[*node.children], *([*child.children] for child in node.children if child.type in ("elif_clause", "else_clause"))]
+        parts = [
+            [*node.children],
+            *([*child.children] for child in node.children if child.type in ("elif_clause", "else_clause")),
+        ]
         for part in parts:
             then = next((n for n, child in enumerate(part) if child.type == "then"), 0)
-            body = [child for child in part[then:] if child.is_named and child.type not in ("elif_clause", "else_clause")]
+            body = [
+                child for child in part[then:] if child.is_named and child.type not in ("elif_clause", "else_clause")
+            ]
             status = self._all([child for child in part[:then] if child.is_named])
             if status is not False:
                 possible.append(body)
@@ -172,7 +190,10 @@ class Script:
         return self._run(body)
 
     def _here_document(self, node: Node) -> str:
-        start, body = (next(child for child in node.named_children if child.type == kind) for kind in ("heredoc_start", "heredoc_body"))
+        start, body = (
+            next(child for child in node.named_children if child.type == kind)
+            for kind in ("heredoc_start", "heredoc_body")
+        )
         return _text(body) if _text(start)[0] in "'\"\\" else self._between(body, 0, 0).replace("\\\n", "")
 
     def _command(self, node: Node) -> bool | None:
@@ -274,7 +295,11 @@ class Script:
             words = [value] if isinstance(value, str) else value
             if not quoted:
                 words = [re.sub(r"[ \t\n]+", _BREAK, word) for word in words]
-            return _BREAK.join(words) if isinstance(value, str) or not quoted else _BREAK.join(_QUOTED + word for word in words)
+            return (
+                _BREAK.join(words)
+                if isinstance(value, str) or not quoted
+                else _BREAK.join(_QUOTED + word for word in words)
+            )
         return re.sub(r"\\(\n|.)", lambda match: match[1].strip("\n"), text)
 
     def _between(self, node: Node, start: int, end: int) -> str:
@@ -283,7 +308,11 @@ class Script:
         for child in _expansions(node):
             text = _text(child)
             space = text[: len(text) - len(text.lstrip())]  # the parser counts it to the expansion
-            parts += [source[place : child.start_byte - node.start_byte].decode(), space, self._expanded(child, quoted=True)]
+            parts += [
+                source[place : child.start_byte - node.start_byte].decode(),
+                space,
+                self._expanded(child, quoted=True),
+            ]
             place = child.end_byte - node.start_byte
         return "".join([*parts, source[place : len(source) - end].decode()])
 
@@ -291,7 +320,11 @@ class Script:
         return self._variables.get(_text(node.named_children[0]), _unknown(_text(node)))
 
     def _of_expansion(self, node: Node) -> str | list[str]:
-        place = next(n for n, child in enumerate(node.children) if child.type in ("variable_name", "special_variable_name", "subscript"))
+        place = next(
+            n
+            for n, child in enumerate(node.children)
+            if child.type in ("variable_name", "special_variable_name", "subscript")
+        )
         name, before = _text(node.children[place]), node.children[place - 1].type
         sign = next((child.type for child in node.children[place + 1 :] if not child.is_named), "}")
         rest = [self._value(child) for child in node.children[place + 1 :] if child.is_named]
@@ -327,7 +360,9 @@ class Script:
         return "\n".join(printed) if printed and status is not None else _unknown(_text(node))
 
     def _of_arithmetic_expansion(self, node: Node) -> str:
-        number = whole_number(self._between(node, 3, 2).replace(_QUOTED, ""), lambda name: _first(self._variables.get(name, "")))
+        number = whole_number(
+            self._between(node, 3, 2).replace(_QUOTED, ""), lambda name: _first(self._variables.get(name, ""))
+        )
         return _unknown(_text(node)) if number is None else str(number)
 
 

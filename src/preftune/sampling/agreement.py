@@ -57,10 +57,14 @@ class Agreement:
         )
 
 
-def response_logps(model: LanguageModel, prompts: Sequence[Sequence[int]], responses: Sequence[Sequence[int]]) -> list[np.ndarray]:
+def response_logps(
+    model: LanguageModel, prompts: Sequence[Sequence[int]], responses: Sequence[Sequence[int]]
+) -> list[np.ndarray]:
     """[T] log-probability at temperature 1 of each token of each response to its prompt (token ids)."""
     ids = lambda tokens: np.asarray(tokens, dtype=np.int64)
-    record = lambda p, r: TokenizedRecord("", "", ids(p), (ids(r),), (False,), np.zeros(1), np.zeros((1, 1)), images=images_of(p))
+    record = lambda p, r: TokenizedRecord(
+        "", "", ids(p), (ids(r),), (False,), np.zeros(1), np.zeros((1, 1)), images=images_of(p)
+    )
     return token_values(model, [record(*pair) for pair in zip(prompts, responses, strict=True)])
 
 
@@ -73,7 +77,11 @@ def agreement(model: LanguageModel, samples: Sequence[tuple[Sequence[int], Sampl
 def summary(result: Agreement, compute: torch.dtype) -> str:
     """One line for the user, with a warning if sampler and trainer cannot be the same model."""
     line = t("log-probabilities of vLLM and of this model differ by {result}", result)
-    return line if result.mean <= TOLERANCE[compute] else t("[yellow]{line}: is it the same model that is served?[/yellow]", line)
+    return (
+        line
+        if result.mean <= TOLERANCE[compute]
+        else t("[yellow]{line}: is it the same model that is served?[/yellow]", line)
+    )
 
 
 class ServedWeights:
@@ -103,7 +111,8 @@ class ServedWeights:
             wrong |= step > 0.1 * self.noise and _rms(served - served_before) < 0.1 * step
         if wrong:
             raise UserError(
-                t("the sampler does not serve the new weights: log-probabilities differ by {result}", result), where="rollout.engine"
+                t("the sampler does not serve the new weights: log-probabilities differ by {result}", result),
+                where="rollout.engine",
             )
         self.last = served, new
         return result

@@ -64,7 +64,15 @@ class Prefill(PackedPlan):
         self.lengths, self.first, self.stores = lengths, first, iter(cache.prompts)
 
     def attend(
-        self, q: Tensor, k: Tensor, v: Tensor, *, window: int | None, scaling: float, softcap: float | None, sinks: Tensor | None
+        self,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        *,
+        window: int | None,
+        scaling: float,
+        softcap: float | None,
+        sinks: Tensor | None,
     ) -> Tensor:
         """The attention of the row; called once a layer."""
         new = [self.layout.spread(x, 1).split(self.lengths, 1) for x in (k.to(v.dtype), v)]
@@ -108,20 +116,32 @@ class Decode:
         self.position = self.rows.prompt + own
 
     def attend(
-        self, q: Tensor, k: Tensor, v: Tensor, *, window: int | None, scaling: float, softcap: float | None, sinks: Tensor | None
+        self,
+        q: Tensor,
+        k: Tensor,
+        v: Tensor,
+        *,
+        window: int | None,
+        scaling: float,
+        softcap: float | None,
+        sinks: Tensor | None,
     ) -> Tensor:
         """[H, B, d] queries over [Hkv, B, d] new keys and all cached ones; called once a layer."""
         q, k, v = (x.transpose(0, 1) for x in (q, k.to(v.dtype), v))
         prompts, responses = next(self.stores)
         assert prompts.data is not None
         own = responses.reserve(len(v), self.longest, v)
-        return decode_attention(q, k, v, *prompts.data, *own, self.rows, window, scaling, softcap, sinks).transpose(0, 1)
+        return decode_attention(q, k, v, *prompts.data, *own, self.rows, window, scaling, softcap, sinks).transpose(
+            0, 1
+        )
 
 
 def _example(dtype: torch.dtype) -> tuple[Any, ...]:
     rows = Rows.of(torch.tensor([0, 1, 0, 1, 1]), torch.tensor([3, 0, 40, 7, 33]), torch.tensor([21, 6]))
     q, *new = (torch.randn(5, heads, 16).to(dtype) for heads in (4, 2, 2))
-    stores = (torch.randn(shape).to(dtype) for shape in ((2, 2, 16, 32), (2, 2, 32, 16), (5, 2, 16, 64), (5, 2, 64, 16)))
+    stores = (
+        torch.randn(shape).to(dtype) for shape in ((2, 2, 16, 32), (2, 2, 32, 16), (5, 2, 16, 64), (5, 2, 64, 16))
+    )
     return q, *new, *stores, rows, 30, 0.25, None, None
 
 
@@ -151,7 +171,9 @@ def decode_attention(
     scores = torch.cat([by_row(by_prompt(query) @ prompt_keys[:groups]), query @ own_keys[:count]], -1)
     if softcap is not None:
         scores = torch.tanh(scores / softcap) * softcap
-    scores = scores.masked_fill(~_visible(rows, places, own_keys.shape[3], window)[:, None, None], torch.finfo(scores.dtype).min)
+    scores = scores.masked_fill(
+        ~_visible(rows, places, own_keys.shape[3], window)[:, None, None], torch.finfo(scores.dtype).min
+    )
     if sinks is not None:
         scores = torch.cat([scores, sinks.to(scores.dtype).view(1, kv, -1, 1).expand(count, -1, -1, 1)], -1)
     weights = torch.softmax(scores, -1)

@@ -32,7 +32,13 @@ class Sampler(Protocol):
         ...
 
     def generate(
-        self, prompts: Prompts, n: Numbers, sampling: Sampling, seed: int = 0, *, should_stop: Callable[[], bool] = lambda: False
+        self,
+        prompts: Prompts,
+        n: Numbers,
+        sampling: Sampling,
+        seed: int = 0,
+        *,
+        should_stop: Callable[[], bool] = lambda: False,
     ) -> Iterator[Sample]:
         """Yield `n` responses to each prompt, or those with the numbers `n`, until `should_stop` returns True."""
         ...
@@ -114,7 +120,9 @@ NOTHING = json.dumps(["", []])
 """No turns between the prompt and the response."""
 
 
-def _continued(prompt: str | tuple[Message, ...], opening: str, turns: Sequence[Mapping[str, Any]]) -> tuple[Message, ...]:
+def _continued(
+    prompt: str | tuple[Message, ...], opening: str, turns: Sequence[Mapping[str, Any]]
+) -> tuple[Message, ...]:
     """The prompt, with what was added to its last message, and the turns after it."""
     *first, last = as_turns(prompt)
     return (*first, replace(last, content=last.content + opening), *map(_message, turns))
@@ -131,7 +139,13 @@ def _extra(turn: Mapping[str, Any]) -> dict[str, Any]:
 def _line(example: Example, sample: Sample, tokenizer: ChatTokenizer) -> dict[str, Any]:
     """One sample as the journal holds it."""
     text = tokenizer.sampled_text(example.prompt, sample.ids, sample.text_end)
-    line = {"prompt": example.id, "number": sample.number, "text": text, "finish": sample.finish, "tokens": len(sample.written)}
+    line = {
+        "prompt": example.id,
+        "number": sample.number,
+        "text": text,
+        "finish": sample.finish,
+        "tokens": len(sample.written),
+    }
     if (dialogue := sample.dialogue) is not None:
         answer = dialogue.messages[dialogue.last]
         line |= {"text": answer["content"], "extra": _extra(answer), "reward": dialogue.reward}

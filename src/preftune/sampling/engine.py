@@ -67,7 +67,13 @@ class Engine:
 
     @torch.no_grad()
     def generate(
-        self, prompts: Prompts, n: Numbers, sampling: Sampling, seed: int = 0, *, should_stop: Callable[[], bool] = lambda: False
+        self,
+        prompts: Prompts,
+        n: Numbers,
+        sampling: Sampling,
+        seed: int = 0,
+        *,
+        should_stop: Callable[[], bool] = lambda: False,
     ) -> Iterator[Sample]:
         """Yield `n` responses to each prompt as they finish, in any order; or those with the numbers `n`, if others exist already.
 
@@ -117,7 +123,11 @@ class Engine:
                 raise UserError("the prompt is empty", where=t("prompt {number}", i + 1))
             if asked[i] and self.window is not None and len(prompt) >= self.window:
                 raise UserError(
-                    t("the prompt has {n} tokens, and the model can read {window} together with the response", len(prompt), self.window),
+                    t(
+                        "the prompt has {n} tokens, and the model can read {window} together with the response",
+                        len(prompt),
+                        self.window,
+                    ),
                     where=t("prompt {number}", i + 1),
                     fix="Shorten it.",
                 )
@@ -134,7 +144,9 @@ class Engine:
     def advance(self, rows: Sequence[Row], tokens: Tensor, logp: Tensor, drawn: Tensor) -> list[int]:
         """Add the next token to each response ([B] tensors), mark finished ones, and return the indices of the others."""
         staying = []
-        for at, (row, token, own_logp, drawn_logp) in enumerate(zip(rows, tokens.tolist(), logp.tolist(), drawn.tolist(), strict=True)):
+        for at, (row, token, own_logp, drawn_logp) in enumerate(
+            zip(rows, tokens.tolist(), logp.tolist(), drawn.tolist(), strict=True)
+        ):
             row.ids.append(token)
             row.logp.append(own_logp)
             row.drawn.append(drawn_logp)
@@ -162,7 +174,13 @@ class _Run:
     """One call of `generate`: the unfinished responses, one row each, and their cache."""
 
     def __init__(
-        self, engine: Engine, prompts: Sequence[Sequence[int]], asked: list[list[int]], waiting: deque[int], sampling: Sampling, seed: int
+        self,
+        engine: Engine,
+        prompts: Sequence[Sequence[int]],
+        asked: list[list[int]],
+        waiting: deque[int],
+        sampling: Sampling,
+        seed: int,
     ) -> None:
         self.engine, self.prompts, self.asked, self.waiting = engine, prompts, asked, waiting
         self.sampling, self.seed = sampling, seed
@@ -177,10 +195,14 @@ class _Run:
         self.vocabulary, self.multiply = len(weight), product(weight, None, self.head["compute"])
         self.rows: list[Row] = []
         self.groups: list[int] = []  # the prompt in each slot of the cache
-        self.ahead: dict[int, int] = {}  # by prompt with images: how far the positions after it are from the number of its tokens
+        self.ahead: dict[
+            int, int
+        ] = {}  # by prompt with images: how far the positions after it are from the number of its tokens
         self.group = torch.zeros(0, dtype=torch.long)  # [B] slot of each row's prompt
         self.own = torch.zeros(0, dtype=torch.long)  # [B] tokens of each row that are in the cache
-        self.states = torch.zeros(0)  # [S, D] hidden states for the next tokens; responses that begin share their prompt's
+        self.states = torch.zeros(
+            0
+        )  # [S, D] hidden states for the next tokens; responses that begin share their prompt's
         self.source = torch.zeros(0, dtype=torch.long)  # [B] the state of each row
         self.seen: Tensor | None = None  # [B, V] tokens that the repetition penalty applies to
 
@@ -197,7 +219,9 @@ class _Run:
 
     def _cost(self, prompt: int) -> int:
         """Most tokens that a prompt and its responses can have in the cache."""
-        return len(self.prompts[prompt]) + len(self.asked[prompt]) * self.engine.room(self.prompts[prompt], self.sampling)
+        return len(self.prompts[prompt]) + len(self.asked[prompt]) * self.engine.room(
+            self.prompts[prompt], self.sampling
+        )
 
     def _admit(self) -> None:
         """Read as many waiting prompts as the cache has room for; one that needs more than the whole cache runs alone."""
@@ -228,14 +252,18 @@ class _Run:
         slots = torch.arange(len(part), device=self.device) + len(self.groups)
         each = torch.tensor(counts, device=self.device)
         grown = lambda old, new: torch.cat([old.to(new), new]) if len(old) else new
-        self.source = grown(self.source, len(self.states) + torch.arange(len(part), device=self.device).repeat_interleave(each))
+        self.source = grown(
+            self.source, len(self.states) + torch.arange(len(part), device=self.device).repeat_interleave(each)
+        )
         self.states = grown(self.states, last)
         self.group = grown(self.group, slots.repeat_interleave(each))
         self.own = grown(self.own, torch.zeros(sum(counts), dtype=torch.long, device=self.device))
         self.groups += part
         for i in part:
             room = self.engine.room(self.prompts[i], self.sampling)
-            self.rows += [Row(i, number, uniforms(self.seed, self.prompts[i], number, room)) for number in self.asked[i]]
+            self.rows += [
+                Row(i, number, uniforms(self.seed, self.prompts[i], number, room)) for number in self.asked[i]
+            ]
         if self.sampling.repetition_penalty != 1:
             marks = torch.zeros((len(part), self.vocabulary), dtype=torch.bool, device=self.device)
             for row, i in enumerate(part):
@@ -252,7 +280,9 @@ class _Run:
         self.ahead |= {i: int(own.max()) + 1 - own.shape[-1] for i, own in zip(part, places, strict=True)}
         return places
 
-    def _read(self, ids: Tensor, positions: Tensor, plan: Prefill | Decode, images: BatchImages | None = None) -> Tensor:
+    def _read(
+        self, ids: Tensor, positions: Tensor, plan: Prefill | Decode, images: BatchImages | None = None
+    ) -> Tensor:
         """[T, D] hidden states, after the final norm, of a packed row of tokens; `images` are those of its prompts."""
         backbone = self.engine.model.backbone
         seen = {} if images is None else backbone.seen(ids[None], images, [1] * len(images.records))
@@ -270,7 +300,9 @@ class _Run:
 
     def _draw(self) -> list[Sample]:
         """Sample the next token of every row; remove and return the finished responses."""
-        uniform = torch.tensor([row.uniform[len(row.ids)] for row in self.rows], dtype=torch.float64, device=exact_device(self.device))
+        uniform = torch.tensor(
+            [row.uniform[len(row.ids)] for row in self.rows], dtype=torch.float64, device=exact_device(self.device)
+        )
         tokens, logp, drawn = draw(self._logits(), uniform, self.sampling, self.seen, self.engine.change(self.rows))
         if self.seen is not None:
             self.seen[torch.arange(len(tokens), device=self.device), tokens] = True
@@ -299,7 +331,11 @@ class _Run:
         """Read the tokens that were just sampled."""
         prompts = torch.tensor([len(self.prompts[i]) for i in self.groups], device=self.device)
         plan = Decode(self.cache, self.group, self.own, prompts)
-        ahead = torch.tensor([self.ahead.get(i, 0) for i in self.groups], device=self.device)[self.group] if self.ahead else 0
+        ahead = (
+            torch.tensor([self.ahead.get(i, 0) for i in self.groups], device=self.device)[self.group]
+            if self.ahead
+            else 0
+        )
         self.states = self._read(self.tokens, plan.position + ahead, plan)
         self.source = torch.arange(len(self.states), device=self.device)
         self.own = self.own + 1
@@ -325,7 +361,9 @@ def product(weight: Tensor, bias: Tensor | None, dtype: torch.dtype) -> Callable
     """x @ weight.T + bias in `dtype`; on a CPU the weight is laid out once as oneDNN reads it."""
     weight, bias = weight.detach().to(dtype), None if bias is None else bias.detach().to(dtype)
     if weight.device.type == "cpu" and dtype == torch.bfloat16 and torch.backends.mkldnn.is_available():
-        with contextlib.suppress(AttributeError, NotImplementedError, RuntimeError):  # another build of torch: the plain product will do
+        with contextlib.suppress(
+            AttributeError, NotImplementedError, RuntimeError
+        ):  # another build of torch: the plain product will do
             packed = torch.ops.mkldnn._reorder_linear_weight(weight.contiguous(), ROWS)
             return lambda x: torch.ops.mkldnn._linear_pointwise(x.to(dtype), packed, bias, "none", [], "")
     return lambda x: F.linear(x.to(dtype), weight, bias)
@@ -334,7 +372,11 @@ def product(weight: Tensor, bias: Tensor | None, dtype: torch.dtype) -> Callable
 @contextlib.contextmanager
 def cast_once(model: nn.Module, dtype: torch.dtype) -> Iterator[None]:
     """Inside, linear layers multiply by copies of their weights in `dtype`. Adapters, which are small, and the weights stay as they are."""
-    layers = [m for name, m in model.named_modules() if type(m) is nn.Linear and "lora_" not in name and m.weight.dtype != dtype]
+    layers = [
+        m
+        for name, m in model.named_modules()
+        if type(m) is nn.Linear and "lora_" not in name and m.weight.dtype != dtype
+    ]
     try:
         for layer in layers:
             vars(layer)["forward"] = product(layer.weight, layer.bias, dtype)
@@ -365,7 +407,11 @@ def generate_plainly(
     """
     length = lambda i: len(prompts[i])
     for _, same in groupby(sorted(order, key=length, reverse=True), length):
-        rows = [Row(i, number, uniforms(seed, prompts[i], number, engine.room(prompts[i], sampling))) for i in same for number in asked[i]]
+        rows = [
+            Row(i, number, uniforms(seed, prompts[i], number, engine.room(prompts[i], sampling)))
+            for i in same
+            for number in asked[i]
+        ]
         for start in range(0, len(rows), PLAIN_ROWS):
             batch = rows[start : start + PLAIN_ROWS]
             _draw_batch(engine, prompts, batch, sampling, should_stop)
@@ -375,21 +421,30 @@ def generate_plainly(
 
 
 def _draw_batch(
-    engine: Engine, prompts: Sequence[Sequence[int]], rows: list[Row], sampling: Sampling, should_stop: Callable[[], bool]
+    engine: Engine,
+    prompts: Sequence[Sequence[int]],
+    rows: list[Row],
+    sampling: Sampling,
+    should_stop: Callable[[], bool],
 ) -> None:
     backbone = engine.model.backbone
     model, ids = backbone.hf, torch.tensor([prompts[row.prompt] for row in rows], device=backbone.device)
     times = Counter(row.prompt for row in rows)
     images = BatchImages.of([images_of(prompts[i]) for i in times])
     seen = {} if images is None else backbone.seen(ids, images.to(backbone.device), [*times.values()])
-    settings, model.generation_config = model.generation_config, GenerationConfig()  # the model's own could change what is drawn
+    settings, model.generation_config = (
+        model.generation_config,
+        GenerationConfig(),
+    )  # the model's own could change what is drawn
     try:
         with backbone.precision():
             model.generate(
                 ids,
                 **seen,
                 attention_mask=torch.ones_like(ids),
-                generation_config=GenerationConfig(max_new_tokens=len(rows[0].uniform), do_sample=False, pad_token_id=0),
+                generation_config=GenerationConfig(
+                    max_new_tokens=len(rows[0].uniform), do_sample=False, pad_token_id=0
+                ),
                 logits_processor=[_Draw(engine, rows, sampling)],
                 stopping_criteria=[_AllEnded(rows, should_stop)],
             )

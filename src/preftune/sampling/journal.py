@@ -68,7 +68,9 @@ class Journal:
                 self.notes.append(value)
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self._file.flush()
         os.fsync(self._file.fileno())
         self._file.close()
@@ -108,12 +110,22 @@ class Journal:
         earlier = _parsed(line)
         if earlier is None:
             fix = t("Remove {name}, or choose another output.", self.path.name)
-            raise UserError("this file holds no unfinished samples, or its first line is damaged", where=str(self.path), fix=fix)
-        changed = sorted(name for name in self.header.keys() | earlier.keys() if self.header.get(name) != earlier.get(name))
+            raise UserError(
+                "this file holds no unfinished samples, or its first line is damaged", where=str(self.path), fix=fix
+            )
+        changed = sorted(
+            name for name in self.header.keys() | earlier.keys() if self.header.get(name) != earlier.get(name)
+        )
         if changed:
-            changes = "; ".join(f"{name} was {earlier.get(name)!r} and is now {self.header.get(name)!r}" for name in changed)
+            changes = "; ".join(
+                f"{name} was {earlier.get(name)!r} and is now {self.header.get(name)!r}" for name in changed
+            )
             fix = t("Use the same settings, remove {name}, or choose another output.", self.path.name)
-            raise UserError(t("the unfinished samples were made with other settings: {changes}", changes), where=str(self.path), fix=fix)
+            raise UserError(
+                t("the unfinished samples were made with other settings: {changes}", changes),
+                where=str(self.path),
+                fix=fix,
+            )
 
 
 def _parsed(line: bytes) -> dict[str, Any] | None:
@@ -124,7 +136,9 @@ def _parsed(line: bytes) -> dict[str, Any] | None:
     return value if isinstance(value, dict) else None
 
 
-def work_through(do: Callable[..., Made | None], console: Console, title: str, total: int, stop: GracefulStop | None = None) -> Made:
+def work_through(
+    do: Callable[..., Made | None], console: Console, title: str, total: int, stop: GracefulStop | None = None
+) -> Made:
     """What `do(on_done=..., should_stop=...)` makes of the results in the journal and new ones, `total` together; shows the progress.
 
     `do` first tells `on_done` how many results it has already, and returns None where a signal ended it. Then this raises Stopped, and the
@@ -135,7 +149,9 @@ def work_through(do: Callable[..., Made | None], console: Console, title: str, t
 
         def on_done(done: int, note: str = "") -> None:
             if done and not known:
-                console.print(t("continuing: {done} of {total} {title} are done", done, total, t(title)), soft_wrap=True)
+                console.print(
+                    t("continuing: {done} of {total} {title} are done", done, total, t(title)), soft_wrap=True
+                )
                 shown.before = done
             known[:] = [done]
             shown.at(done, note)

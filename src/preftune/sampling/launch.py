@@ -28,7 +28,9 @@ def main(folder: str, command: list[str]) -> int:
         shutil.rmtree(folder, ignore_errors=True)
         return 0
     orphaned = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: None)  # of the group's own ending; the command gets the default handler back
+    signal.signal(
+        signal.SIGTERM, lambda *_: None
+    )  # of the group's own ending; the command gets the default handler back
     child = subprocess.Popen(command, stdin=subprocess.DEVNULL)
     threading.Thread(target=_until_closed, args=(folder, orphaned), daemon=True).start()
     code = child.wait()

@@ -34,7 +34,8 @@ def _changed(function: Callable[..., Tensor], word: str, responses: Sequence[Seq
         raise UserError(t("the function fails: {kind}: {error}", type(error).__name__, error), where=word) from error
     if not fits or not bool(changed.amax(1).isfinite().all()):
         what = t(
-            "the function must return logits like those that it gets, {shape}, with a token that can follow in each row", [*logits.shape]
+            "the function must return logits like those that it gets, {shape}, with a token that can follow in each row",
+            [*logits.shape],
         )
         raise UserError(what, where=word)
     return changed

@@ -49,7 +49,9 @@ class Responder:
         self.system = system
         self.cache_gb, self.vllm, self.reload = cache_gb, vllm, reload
         self.source = load.locate(model)
-        self.tokenizer = load.load_tokenizer(self.source, chat_template=chat_template, plain_prompts=plain_prompts, system=system)
+        self.tokenizer = load.load_tokenizer(
+            self.source, chat_template=chat_template, plain_prompts=plain_prompts, system=system
+        )
         self._server: VllmServer | None = None
 
     def __enter__(self) -> Responder:
@@ -88,11 +90,18 @@ class Responder:
         self._scratch = tempfile.TemporaryDirectory(prefix="preftune-")
         folder = plain_folder(self.source, self.tokenizer, Path(self._scratch.name))
         self._server = VllmServer(
-            config, folder, self.tokenizer.turn_ends, self.tokenizer.decode,
-            compute=self.compute, cache_bytes=cache_size(self.cache_gb, CPU), say=self._warn,
-        )  # fmt: skip
+            config,
+            folder,
+            self.tokenizer.turn_ends,
+            self.tokenizer.decode,
+            compute=self.compute,
+            cache_bytes=cache_size(self.cache_gb, CPU),
+            say=self._warn,
+        )
         if not config.addresses:
-            self.console.print(t("vLLM starts to serve {name}; this may take minutes", self.source.name), soft_wrap=True)
+            self.console.print(
+                t("vLLM starts to serve {name}; this may take minutes", self.source.name), soft_wrap=True
+            )
         self._server.start()
         if config.addresses:
             if self.reload:

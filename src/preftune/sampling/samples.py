@@ -105,7 +105,15 @@ class Row:
     def sample(self) -> Sample:
         """The response once it has ended."""
         assert self.finish is not None
-        return Sample(self.prompt, self.number, tuple(self.ids), self.finish, np.array(self.logp), np.array(self.drawn), self.text_end)
+        return Sample(
+            self.prompt,
+            self.number,
+            tuple(self.ids),
+            self.finish,
+            np.array(self.logp),
+            np.array(self.drawn),
+            self.text_end,
+        )
 
 
 def as_tree(prompt: Sequence[int], samples: Sequence[Sample], *, name: str = "", where: str = "") -> TokenizedRecord:

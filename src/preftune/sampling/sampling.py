@@ -51,7 +51,9 @@ class Sampling:
         )
         for holds, name, wanted in rules:
             if not holds:
-                raise UserError(t("{name} is {value!r}, it must be {wanted}", name, getattr(self, name), wanted), where=name)
+                raise UserError(
+                    t("{name} is {value!r}, it must be {wanted}", name, getattr(self, name), wanted), where=name
+                )
 
     @classmethod
     def of(cls, config: Any, temperature: float) -> Self:
@@ -92,7 +94,11 @@ def penalise(logits: Tensor, seen: Tensor, penalty: float) -> Tensor:
 
 
 def draw(
-    logits: Tensor, uniform: Tensor, sampling: Sampling, seen: Tensor | None = None, change: Callable[[Tensor], Tensor] | None = None
+    logits: Tensor,
+    uniform: Tensor,
+    sampling: Sampling,
+    seen: Tensor | None = None,
+    change: Callable[[Tensor], Tensor] | None = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Sample one token for each row of `logits` [B, V] with `uniform` [B] in [0, 1), float64, which may be on the CPU.
 
@@ -139,7 +145,9 @@ def _inverse_cdf(weights: Tensor, uniform: Tensor) -> tuple[Tensor, Tensor]:
     before = torch.where(block > 0, ends.gather(1, (block - 1).clamp(min=0)), 0.0)
     inside = blocks[torch.arange(len(blocks), device=near), block.squeeze(1).to(near)].to(exact)
     at = torch.searchsorted(inside.double().cumsum(1), target - before, right=True)
-    last = BLOCK - 1 - inside.gt(0).flip(1).int().argmax(1, keepdim=True)  # rounding must not step past the last token with a probability
+    last = (
+        BLOCK - 1 - inside.gt(0).flip(1).int().argmax(1, keepdim=True)
+    )  # rounding must not step past the last token with a probability
     return (block * BLOCK + torch.minimum(at, last)).squeeze(1).to(near), total
 
 
@@ -161,7 +169,9 @@ def _from_candidates(shaped: Tensor, uniform: Tensor, sampling: Sampling) -> tup
     kept = torch.ones_like(share, dtype=torch.bool)
     if sampling.top_p < 1:
         exact = share.to(uniform.device)
-        kept = (exact.double().cumsum(1) - exact < sampling.top_p).to(share.device)  # the last one kept is the token that reaches top_p
+        kept = (exact.double().cumsum(1) - exact < sampling.top_p).to(
+            share.device
+        )  # the last one kept is the token that reaches top_p
     if sampling.min_p > 0:
         nucleus = share * kept
         kept &= nucleus >= sampling.min_p * nucleus.amax(1, keepdim=True)

@@ -23,12 +23,26 @@ from preftune.errors import UserError
 from preftune.language import t
 from preftune.sampling import launch, worker
 
-CONSEQUENCES = ("root cause", "Engine core initialization", "RuntimeError: cancelled", "validation error for", "failed to be inspected")
+CONSEQUENCES = (
+    "root cause",
+    "Engine core initialization",
+    "RuntimeError: cancelled",
+    "validation error for",
+    "failed to be inspected",
+)
 """Words of errors that follow from another one."""
 UNSET = (
-    "LD_PRELOAD", "PYTHONHOME", "PYTHONPATH", "PYTORCH_ALLOC_CONF", "VIRTUAL_ENV", "WORLD_SIZE", "RANK", "LOCAL_RANK", "MASTER_ADDR",
+    "LD_PRELOAD",
+    "PYTHONHOME",
+    "PYTHONPATH",
+    "PYTORCH_ALLOC_CONF",
+    "VIRTUAL_ENV",
+    "WORLD_SIZE",
+    "RANK",
+    "LOCAL_RANK",
+    "MASTER_ADDR",
     "MASTER_PORT",
-)  # fmt: skip
+)
 """What of our environment is not another Python's."""
 ON_CPU = ("--enforce-eager", "--no-enable-chunked-prefill")
 """Arguments on a CPU. Compiling takes minutes there, and vLLM 0.32 dies when a prompt with a seed is read in parts."""
@@ -62,7 +76,12 @@ class Child:
         """Raises UserError where the Python that should run it has no vLLM."""
         code = "import importlib.util, sys; sys.exit(importlib.util.find_spec('vllm') is None)"
         try:
-            installed = subprocess.run([self.python, "-c", code], capture_output=True, timeout=300, env=self._environment()).returncode == 0
+            installed = (
+                subprocess.run(
+                    [self.python, "-c", code], capture_output=True, timeout=300, env=self._environment()
+                ).returncode
+                == 0
+            )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise UserError(t("this Python does not start: {error}", error), where="vllm.python") from None
         if not installed:
@@ -74,18 +93,43 @@ class Child:
         self.stop()
         self._socket.unlink(missing_ok=True)
         parts = urlsplit(self.address)
-        place = ["--host", str(parts.hostname), "--port", str(parts.port)] if parts.port else ["--uds", str(self._socket)]
+        place = (
+            ["--host", str(parts.hostname), "--port", str(parts.port)] if parts.port else ["--uds", str(self._socket)]
+        )
         command = [
-            self.python, "-m", "vllm.entrypoints.cli.main", "serve", model, "--api-server-count", "1", *place, "--dtype", self.dtype,
-            "--served-model-name", "policy", "--load-format", "safetensors", "--generation-config", "vllm",
-            "--logprobs-mode", "processed_logprobs", "--worker-extension-cls", "preftune_worker.Reload",
-            *(() if torch.cuda.is_available() else ON_CPU), *(WITHIN_GPU if self.config.weights == "ipc" else ()), *self.config.arguments,
-        ]  # fmt: skip
+            self.python,
+            "-m",
+            "vllm.entrypoints.cli.main",
+            "serve",
+            model,
+            "--api-server-count",
+            "1",
+            *place,
+            "--dtype",
+            self.dtype,
+            "--served-model-name",
+            "policy",
+            "--load-format",
+            "safetensors",
+            "--generation-config",
+            "vllm",
+            "--logprobs-mode",
+            "processed_logprobs",
+            "--worker-extension-cls",
+            "preftune_worker.Reload",
+            *(() if torch.cuda.is_available() else ON_CPU),
+            *(WITHIN_GPU if self.config.weights == "ipc" else ()),
+            *self.config.arguments,
+        ]
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, launch.__file__, str(self.folder), *command],
-                stdin=subprocess.PIPE, stdout=log, stderr=subprocess.STDOUT, env=self._environment(), start_new_session=True,
-            )  # fmt: skip
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                env=self._environment(),
+                start_new_session=True,
+            )
 
     @property
     def alive(self) -> bool:
@@ -122,7 +166,9 @@ class Child:
         text = re.sub(r"\x1b\[[\d;]*m", "", self.log.read_text(errors="replace")) if self.log.exists() else ""
         lines = [re.sub(r"^\([^)]*\)\s*", "", line).strip() for line in text.splitlines()]
         lines = [re.sub(r"^(ERROR|INFO|WARNING) \S+ \S+ \[[^\]]*\]\s*", "", line) for line in lines if line]
-        reason = re.compile(r"[\w.]*(Error|Exception)\b.*: \S|Value error, |.*No module named|.*error: |.* died unexpectedly")
+        reason = re.compile(
+            r"[\w.]*(Error|Exception)\b.*: \S|Value error, |.*No module named|.*error: |.* died unexpectedly"
+        )
         reasons = [line for line in lines if reason.match(line)]
         first = [line for line in reasons if not any(words in line for words in CONSEQUENCES)]
         return ((first or reasons or lines or ["it said nothing"])[-1])[:300]
@@ -133,9 +179,17 @@ class Child:
             os.killpg(self._process.pid, signal.SIGKILL)
 
     def _environment(self) -> dict[str, str]:
-        kept = {name: value for name, value in os.environ.items() if name not in UNSET and not name.startswith("TORCHELASTIC_")}
+        kept = {
+            name: value
+            for name, value in os.environ.items()
+            if name not in UNSET and not name.startswith("TORCHELASTIC_")
+        }
         quiet = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "VLLM_DO_NOT_TRACK": "1", "VLLM_SERVER_DEV_MODE": "1"}
-        space = {} if "VLLM_CPU_KVCACHE_SPACE" in kept else {"VLLM_CPU_KVCACHE_SPACE": str(max(1, round(self.cache_bytes / 2**30)))}
+        space = (
+            {}
+            if "VLLM_CPU_KVCACHE_SPACE" in kept
+            else {"VLLM_CPU_KVCACHE_SPACE": str(max(1, round(self.cache_bytes / 2**30)))}
+        )
         return {**kept, **quiet, **space, "PYTHONPATH": str(self.modules)}
 
 

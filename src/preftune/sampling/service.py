@@ -36,7 +36,9 @@ class Service:
     when it is started again. May be used by many threads.
     """
 
-    def __init__(self, config: VllmConfig, url: str | None, model: str, dtype: str, cache_bytes: int, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, config: VllmConfig, url: str | None, model: str, dtype: str, cache_bytes: int, say: Callable[[str], None]
+    ) -> None:
         self.config, self.model, self.say = config, model, say
         self.child = None if url else Child(config, dtype, cache_bytes)
         self.caller = Caller(url.rstrip("/") if url else self.child.address)  # type: ignore[union-attr]
@@ -94,10 +96,16 @@ class Service:
             while not (leaving.is_set() or should_stop()):
                 if ended():
                     self._revive(leaving)
-                if not wait_until(lambda: ended() or should_stop() or self.caller.healthy(leaving), self.config.patience, leaving):
+                if not wait_until(
+                    lambda: ended() or should_stop() or self.caller.healthy(leaving), self.config.patience, leaving
+                ):
                     if leaving.is_set():
                         return
-                    raise UserError(t("no vLLM server answers within {patience:g} s", self.config.patience), where=self.where, fix=KEPT)
+                    raise UserError(
+                        t("no vLLM server answers within {patience:g} s", self.config.patience),
+                        where=self.where,
+                        fix=KEPT,
+                    )
                 if not ended():
                     break
             if self.child is None and self._replaced:  # it runs again, with the weights that it was first started with
@@ -136,7 +144,9 @@ class Service:
         except Unreached as error:
             raise UserError(t("the vLLM server does not answer: {error}", error), where=self.where) from None
         except (KeyError, IndexError, TypeError, ValueError):
-            raise UserError(t("this is no vLLM server: it answers with status {status} to /v1/models", status), where=self.where) from None
+            raise UserError(
+                t("this is no vLLM server: it answers with status {status} to /v1/models", status), where=self.where
+            ) from None
         # top_k=1: the log-probability is 0 if vLLM reports it after filtering, and less if before
         choice = self.complete({"model": name, "prompt": [1, 2, 3], "max_tokens": 1, "temperature": 1.0, "top_k": 1})
         assert choice is not None
@@ -154,7 +164,14 @@ class Service:
         many finite `logprobs.token_logprobs`, and its `finish_reason` is stop or length. Raises UserError where asking again is of no use,
         or has been done often enough.
         """
-        always = {"model": self.name, "n": 1, "logprobs": 0, "return_token_ids": True, "add_special_tokens": False, "ignore_eos": True}
+        always = {
+            "model": self.name,
+            "n": 1,
+            "logprobs": 0,
+            "return_token_ids": True,
+            "add_special_tokens": False,
+            "ignore_eos": True,
+        }
         always |= {"presence_penalty": 0.0, "frequency_penalty": 0.0}  # a model's own generation config may set others
         body = {**always, "stop_token_ids": sorted(stop_ids), "stream": False, **question}
         leaving = leaving or threading.Event()
@@ -173,13 +190,21 @@ class Service:
                 reason, slow = str(error), slow + isinstance(error, Slow)
                 if slow == 2:
                     fix = t("Raise vllm.timeout, or lower vllm.parallel. {kept}", KEPT)
-                    raise UserError(t("the vLLM server gave, twice, {reason}", reason), where="vllm.timeout", fix=fix) from None
+                    raise UserError(
+                        t("the vLLM server gave, twice, {reason}", reason), where="vllm.timeout", fix=fix
+                    ) from None
                 if isinstance(error, Slow):
                     self._end_hung(starts)
                 self._await(leaving)
-        raise UserError(t("the vLLM server gave no response in {attempts} tries: {reason}", ATTEMPTS, reason), where=self.where, fix=KEPT)
+        raise UserError(
+            t("the vLLM server gave no response in {attempts} tries: {reason}", ATTEMPTS, reason),
+            where=self.where,
+            fix=KEPT,
+        )
 
-    def score(self, prompt: Sequence[int], response: Sequence[int], leaving: threading.Event | None = None) -> np.ndarray | None:
+    def score(
+        self, prompt: Sequence[int], response: Sequence[int], leaving: threading.Event | None = None
+    ) -> np.ndarray | None:
         """[T] log-probability at temperature 1 of each token of a response, read by the server; None only where `leaving` is set."""
         read = self.top(prompt, response, 0, leaving)
         return None if read is None else read[0]
@@ -193,7 +218,10 @@ class Service:
         if choice is None:
             return None
         try:
-            by_token = [{int(token): one["logprob"] for token, one in place.items()} for place in choice["prompt_logprobs"][len(prompt) :]]
+            by_token = [
+                {int(token): one["logprob"] for token, one in place.items()}
+                for place in choice["prompt_logprobs"][len(prompt) :]
+            ]
             logps = np.array([told[token] for told, token in zip(by_token, response, strict=True)], dtype=float)
             likeliest = [sorted(told.items(), key=lambda pair: (-pair[1], pair[0]))[:k] for told in by_token]
             top = np.array(likeliest, dtype=float).reshape(len(logps), k, 2)
@@ -205,33 +233,53 @@ class Service:
 
     def tokens_of(self, text: str | Sequence[Mapping[str, str]]) -> list[int]:
         """The tokens of a text without those that begin one, or of messages. Raises UserError where the server does not tell them."""
-        asked: dict[str, Any] = {"prompt": text} if isinstance(text, str) else {"messages": text, "add_generation_prompt": False}
+        asked: dict[str, Any] = (
+            {"prompt": text} if isinstance(text, str) else {"messages": text, "add_generation_prompt": False}
+        )
         try:
-            status, answer = self.caller.ask("/tokenize", {"model": self.name, "add_special_tokens": False, **asked}, timeout=60)
+            status, answer = self.caller.ask(
+                "/tokenize", {"model": self.name, "add_special_tokens": False, **asked}, timeout=60
+            )
             return [int(token) for token in answer["tokens"]]
         except Unreached as error:
             raise UserError(t("the vLLM server does not answer: {error}", error), where=self.where) from None
         except (KeyError, TypeError, ValueError):
-            raise UserError(t("the server does not tell its tokens: status {status} to /tokenize", status), where=self.where) from None
+            raise UserError(
+                t("the server does not tell its tokens: status {status} to /tokenize", status), where=self.where
+            ) from None
 
     def _ask(self, body: dict[str, Any], leaving: threading.Event) -> dict[str, Any]:
         """One try. Raises Unreached where it is worth asking again, UserError where it is not."""
         chat = "messages" in body
-        asked = {name: value for name, value in body.items() if name != "prompt"} | {"logprobs": True, "top_logprobs": 0} if chat else body
+        asked = (
+            {name: value for name, value in body.items() if name != "prompt"} | {"logprobs": True, "top_logprobs": 0}
+            if chat
+            else body
+        )
         path = "/v1/chat/completions" if chat else "/v1/completions"
         status, answer = self.caller.ask(path, asked, timeout=self.config.timeout, leaving=leaving)
         if status >= 500 or status in TRANSIENT:
             raise Unreached(t("status {status}: {answer}", status, message(answer)))
         if status != 200:
-            raise UserError(t("the vLLM server refuses with status {status}: {answer}", status, message(answer)), where=self.where)
+            raise UserError(
+                t("the vLLM server refuses with status {status}: {answer}", status, message(answer)), where=self.where
+            )
         try:
             (choice,) = answer["choices"]
             if chat:  # as the other answers are
                 told = [token["logprob"] for token in choice["logprobs"]["content"]]
                 choice |= {"logprobs": {"token_logprobs": told}, "prompt_token_ids": answer["prompt_token_ids"]}
-            ids, logps, finish = choice["token_ids"], np.array(choice["logprobs"]["token_logprobs"], float), choice["finish_reason"]
+            ids, logps, finish = (
+                choice["token_ids"],
+                np.array(choice["logprobs"]["token_logprobs"], float),
+                choice["finish_reason"],
+            )
             read = list(choice["prompt_token_ids"])
-            sound = len(ids) == len(logps) and 0 < len(ids) <= body["max_tokens"] and all(isinstance(token, int) for token in ids)
+            sound = (
+                len(ids) == len(logps)
+                and 0 < len(ids) <= body["max_tokens"]
+                and all(isinstance(token, int) for token in ids)
+            )
         except (KeyError, TypeError, ValueError):
             what = "the server's answer is no completion of vLLM with token ids and log-probabilities"
             raise UserError(what, where=self.where) from None
@@ -274,7 +322,9 @@ class Service:
         if reason:
             fix = t("Give vLLM a GPU of its own with `vllm.urls` or `cluster.samplers`. {kept}", KEPT)
             raise UserError(
-                t("the vLLM server does not share the GPU's memory: {path} gives {reason}", path, reason), where=self.where, fix=fix
+                t("the vLLM server does not share the GPU's memory: {path} gives {reason}", path, reason),
+                where=self.where,
+                fix=fix,
             )
 
     # --- new weights ------------------------------------------------------------------------------------------------------------
@@ -291,7 +341,12 @@ class Service:
             raise UserError(t("the server does not take new weights ({reason})", reason), where=self.where, fix=fix)
         if self.reloads:
             self.reloads = False
-            self.say(t("the vLLM server does not take new weights while it runs ({reason}); it is started again for them", reason))
+            self.say(
+                t(
+                    "the vLLM server does not take new weights while it runs ({reason}); it is started again for them",
+                    reason,
+                )
+            )
         self._launch()
         self._await(threading.Event())
 
@@ -302,7 +357,11 @@ class Service:
         self._transfer = self._transfer or kind(self.caller, self.where, self.config.timeout)
         self._transfer.send(parts, dtype)
         if reason := self._forget():
-            raise UserError(t("the vLLM server keeps what it computed with the old weights ({reason})", reason), where=self.where, fix=KEPT)
+            raise UserError(
+                t("the vLLM server keeps what it computed with the old weights ({reason})", reason),
+                where=self.where,
+                fix=KEPT,
+            )
         self._replaced = True
 
     def _forget(self) -> str:

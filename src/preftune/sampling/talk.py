@@ -67,14 +67,20 @@ def answer(
     continues = isinstance(prompt, str)
     if tools:
         require_readable_calls(tokenizer.template, tools)
-    encoded = tokenizer.encode_text(prompt) if isinstance(prompt, str) else tokenizer.encode_prompt(tuple(prompt), tools)
+    encoded = (
+        tokenizer.encode_text(prompt) if isinstance(prompt, str) else tokenizer.encode_prompt(tuple(prompt), tools)
+    )
     tail = encoded[-PROMPT_END:]
     opening = "" if continues else opened_by(tokenizer.decode(tail, special=True))
     before = tokenizer.decode(tail)
-    after_prompt = lambda ids: tokenizer.decode([*tail, *ids])[len(before) :]  # alone, some tokenizers drop the first space
+    after_prompt = lambda ids: tokenizer.decode([*tail, *ids])[
+        len(before) :
+    ]  # alone, some tokenizers drop the first space
     decode = after_prompt if continues else tokenizer.decode
     short = policy.backbone.same_rope_up_to or 0
-    if sampling.max_new_tokens == UNLIMITED and len(encoded) < short:  # a longer answer would change how the model reads the prompt
+    if (
+        sampling.max_new_tokens == UNLIMITED and len(encoded) < short
+    ):  # a longer answer would change how the model reads the prompt
         sampling = replace(sampling, max_new_tokens=short - len(encoded))
     ids: list[int] = []
     written = ""
@@ -86,7 +92,9 @@ def answer(
         text = decode(ids)
         stop = stop_text_at(text, sampling.stop)
         end = len(text) - longest + 1 if stop is None else stop  # a stop text may have begun
-        text = text[: max(0, end)].rstrip("\N{REPLACEMENT CHARACTER} \n")  # the next token may complete a letter or cut spaces
+        text = text[: max(0, end)].rstrip(
+            "\N{REPLACEMENT CHARACTER} \n"
+        )  # the next token may complete a letter or cut spaces
         text = text if continues else opening + text.lstrip()
         if text.startswith(written):
             write(text[len(written) :])
@@ -122,7 +130,9 @@ class _OpenModel:
 def main() -> None:
     """Answer until standard input ends or nobody has asked for a while."""
     with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")  # where memory runs out, this process ends and not the one that asks
+        Path("/proc/self/oom_score_adj").write_text(
+            "1000"
+        )  # where memory runs out, this process ends and not the one that asks
     # without a buffer: `select` sees no line that is in one
     with open(0, "rb", buffering=0, closefd=False) as questions, os.fdopen(os.dup(1), "w", encoding="utf-8") as output:
         os.dup2(2, 1)  # what a library prints is no answer
@@ -179,7 +189,9 @@ def _answer(asked: dict[str, Any], model: _OpenModel, say: Callable[..., None]) 
     sampling = Sampling(**settings | {"stop": tuple(asked.get("stop", ()))})
     settled = {"tools": asked.get("tools", ()), "number": asked.get("number", 0)}
     nobody_waits = lambda: bool(select.select([0], [], [], 0)[0])
-    whole = answer(model.policy, model.tokenizer, prompt, sampling, asked["seed"], write, **settled, should_stop=nobody_waits)
+    whole = answer(
+        model.policy, model.tokenizer, prompt, sampling, asked["seed"], write, **settled, should_stop=nobody_waits
+    )
     say(**asdict(whole))
 
 

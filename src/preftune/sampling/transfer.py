@@ -66,7 +66,9 @@ class Transfer:
         self._ask("/shutdown_weight_transfer_engine", {})  # of an earlier run
         size = 1 + int(self._ask("/get_world_size")["world_size"])
         self._group = NcclGroup(size)
-        invite = lambda: {"init_info": {**self._group.invitation(), "rank_offset": 1, "world_size": size, "packed": False}}
+        invite = lambda: {
+            "init_info": {**self._group.invitation(), "rank_offset": 1, "world_size": size, "packed": False}
+        }
         self._together("/init_weight_transfer_engine", invite, self._group.join)
 
     def send(self, parts: Iterable[Mapping[str, Tensor]], dtype: torch.dtype) -> None:
@@ -104,7 +106,9 @@ class Transfer:
         self._ask(path, body())
         thread.join()
         if failed:
-            raise UserError(t("the new weights could not be sent: {failed}", failed[0]), where=self._where) from failed[0]
+            raise UserError(t("the new weights could not be sent: {failed}", failed[0]), where=self._where) from failed[
+                0
+            ]
 
     def _ask(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
         try:
@@ -112,7 +116,12 @@ class Transfer:
         except Unreached as error:
             raise UserError(t("the server does not take new weights: {error}", error), where=self._where) from None
         if status != 200:
-            what = t("the server does not take new weights (status {status} to {path}: {answer})", status, path, message(answer))
+            what = t(
+                "the server does not take new weights (status {status} to {path}: {answer})",
+                status,
+                path,
+                message(answer),
+            )
             raise UserError(what, where=self._where, fix=self.fix)
         return answer
 
@@ -157,7 +166,9 @@ class WithinGpu(Transfer):
 def shared_memory(size: int) -> tuple[Tensor, dict[str, Any]]:
     """So many bytes of this GPU that another process can see too, and what that process needs to know for it."""
     settings = os.environ.get("PYTORCH_ALLOC_CONF", os.environ.get("PYTORCH_CUDA_ALLOC_CONF", ""))
-    torch._C._accelerator_setAllocatorSettings("expandable_segments:False")  # a piece that can grow is shown only to a debugger's rights
+    torch._C._accelerator_setAllocatorSettings(
+        "expandable_segments:False"
+    )  # a piece that can grow is shown only to a debugger's rights
     try:
         room = torch.empty(size, dtype=torch.uint8, device="cuda")
     finally:

@@ -94,7 +94,13 @@ class VllmServer:
     # --- sampling ---------------------------------------------------------------------------------------------------------------
 
     def generate(
-        self, prompts: Prompts, n: Numbers, sampling: Sampling, seed: int = 0, *, should_stop: Callable[[], bool] = lambda: False
+        self,
+        prompts: Prompts,
+        n: Numbers,
+        sampling: Sampling,
+        seed: int = 0,
+        *,
+        should_stop: Callable[[], bool] = lambda: False,
     ) -> Iterator[Sample]:
         """What `Engine.generate` gives, drawn by the server: other draws, and rounding that depends on what is under way beside.
 
@@ -104,12 +110,16 @@ class VllmServer:
         if not all([service.ready(should_stop) for service in self.services]):
             return
         self._judge(prompts, asked, sampling)
-        jobs = [(i, number) for i in sorted(range(len(prompts)), key=lambda i: (-len(prompts[i]), i)) for number in asked[i]]
+        jobs = [
+            (i, number) for i in sorted(range(len(prompts)), key=lambda i: (-len(prompts[i]), i)) for number in asked[i]
+        ]
         leaving, ended = threading.Event(), queue.SimpleQueue[Future[Sample | None]]()
         threads = ThreadPoolExecutor(self.config.parallel * len(self.services), thread_name_prefix="vllm")
         try:
             for (i, number), service in zip(jobs, itertools.cycle(self.services)):
-                threads.submit(self._sample, service, i, number, prompts[i], sampling, seed, leaving).add_done_callback(ended.put)
+                threads.submit(self._sample, service, i, number, prompts[i], sampling, seed, leaving).add_done_callback(
+                    ended.put
+                )
             left = len(jobs)
             while left and not should_stop():
                 try:
@@ -129,19 +139,29 @@ class VllmServer:
         if sampling.stop and self.decode is None:
             raise ValueError("stop texts need a `decode`")
         require_temperature(sampling.temperature)
-        if not _plain(sampling) and (raw := next((service for service in self.services if not service.processed), None)):
+        if not _plain(sampling) and (
+            raw := next((service for service in self.services if not service.processed), None)
+        ):
             what = "this server tells no log-probabilities of the distribution that it draws from"
             raise UserError(what, where=raw.where, fix="Start it with --logprobs-mode processed_logprobs.")
         if not _plain(sampling) and any(map(images_of, prompts)):
             what = "vLLM does not tell the policy's own log-probabilities of responses to images at these settings"
-            raise UserError(what, where="rollout", fix="Sample at temperature 1, without top_p, top_k, min_p and repetition_penalty.")
+            raise UserError(
+                what,
+                where="rollout",
+                fix="Sample at temperature 1, without top_p, top_k, min_p and repetition_penalty.",
+            )
         for i, prompt in enumerate(prompts):
             if asked[i] and not len(prompt):
-                raise UserError("a prompt has no token, so there is nothing to go on from", where=t("prompt {number}", i + 1))
+                raise UserError(
+                    "a prompt has no token, so there is nothing to go on from", where=t("prompt {number}", i + 1)
+                )
             if asked[i] and self._room(prompt, sampling) < 1:
                 what = t("a prompt of {n} tokens fills the server's window of {window}", len(prompt), self.window)
                 raise UserError(
-                    what, where=t("prompt {number}", i + 1), fix="Shorten it, or serve the model with a larger --max-model-len."
+                    what,
+                    where=t("prompt {number}", i + 1),
+                    fix="Shorten it, or serve the model with a larger --max-model-len.",
                 )
 
     @property
@@ -154,13 +174,24 @@ class VllmServer:
         return min(sampling.max_new_tokens, self.window - len(prompt) - 1)
 
     def _sample(
-        self, service: Service, index: int, number: int, prompt: Sequence[int], sampling: Sampling, seed: int, leaving: threading.Event
+        self,
+        service: Service,
+        index: int,
+        number: int,
+        prompt: Sequence[int],
+        sampling: Sampling,
+        seed: int,
+        leaving: threading.Event,
     ) -> Sample | None:
         """One response; None where nobody waits for it any more."""
         question = {
-            "prompt": list(prompt), "max_tokens": self._room(prompt, sampling), "seed": request_seed(seed, prompt, number),
-            "temperature": sampling.temperature, "repetition_penalty": sampling.repetition_penalty, "stop": list(sampling.stop),
-        }  # fmt: skip
+            "prompt": list(prompt),
+            "max_tokens": self._room(prompt, sampling),
+            "seed": request_seed(seed, prompt, number),
+            "temperature": sampling.temperature,
+            "repetition_penalty": sampling.repetition_penalty,
+            "stop": list(sampling.stop),
+        }
         greedy = sampling.temperature == 0
         if images := images_of(prompt):
             question["messages"] = [{"role": turn.role, "content": for_api(turn)} for turn in images.turns]
@@ -168,7 +199,11 @@ class VllmServer:
         choice = service.complete(question, leaving, self.turn_ends)
         if choice is None:
             return None
-        ids, finish, drawn = tuple(choice["token_ids"]), choice["finish_reason"], np.array(choice["logprobs"]["token_logprobs"], float)
+        ids, finish, drawn = (
+            tuple(choice["token_ids"]),
+            choice["finish_reason"],
+            np.array(choice["logprobs"]["token_logprobs"], float),
+        )
         logp = drawn if _plain(sampling) else service.score(prompt, ids, leaving)
         if logp is None:
             return None
@@ -236,7 +271,9 @@ class VllmServer:
     def write(self, model: LanguageModel, tokenizer: ChatTokenizer, place: Path) -> Path:
         """Write these weights to a new folder in `place`, instead of those that were written before."""
         folder = place / ("weights-b" if self._written == place / "weights-a" else "weights-a")
-        if self._written is not None:  # the server has read it, and one that dies now is started with what is written here
+        if (
+            self._written is not None
+        ):  # the server has read it, and one that dies now is started with what is written here
             shutil.rmtree(self._written)
         with explained("writing the weights for vLLM", folder):
             save_model(model, tokenizer, folder, served=self.compute)

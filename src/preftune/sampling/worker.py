@@ -29,10 +29,14 @@ def shared_tensor(key: dict[str, Any], device: int | None) -> torch.Tensor:
     """The memory that `transfer.shared_memory` gave, as this process sees it: here the GPU may have another number."""
     _, *shared = [base64.b64decode(one) if isinstance(one, str) else one for one in key["shared"]]
     size = torch.Size([key["size"]])
-    return reductions.rebuild_cuda_tensor(torch.Tensor, size, (1,), 0, torch.storage.TypedStorage, torch.uint8, device, *shared)
+    return reductions.rebuild_cuda_tensor(
+        torch.Tensor, size, (1,), 0, torch.storage.TypedStorage, torch.uint8, device, *shared
+    )
 
 
-def cut(memory: torch.Tensor, names: list[str], dtype_names: list[str], shapes: list[list[int]]) -> list[tuple[str, torch.Tensor]]:
+def cut(
+    memory: torch.Tensor, names: list[str], dtype_names: list[str], shapes: list[list[int]]
+) -> list[tuple[str, torch.Tensor]]:
     """The weights that lie one behind the other, each as a copy: vLLM may keep it until its layer is whole."""
     found, used = [], 0
     for name, dtype_name, shape in zip(names, dtype_names, shapes, strict=True):
