@@ -124,8 +124,8 @@ def test_many_short_prompts_after_a_few_long_ones() -> None:
 
 def test_what_all_prompts_begin_with_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
     read: list[int] = []
-    forward = _Run._read
-    monkeypatch.setattr(_Run, "_read", lambda self, ids, *more: read.append(len(ids)) or forward(self, ids, *more))
+    forward = _Run._run_decoder
+    monkeypatch.setattr(_Run, "_run_decoder", lambda self, ids, *more: read.append(len(ids)) or forward(self, ids, *more))
     together = drawn(policy(), Sampling(max_new_tokens=30), prompts=ALIKE)
     assert read[0] == 12 + sum(map(len, PROMPTS))
     alone = drawn(policy(), Sampling(max_new_tokens=30), prompts=ALIKE, cache_bytes=1)

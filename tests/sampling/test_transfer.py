@@ -110,6 +110,6 @@ def test_it_goes_with_an_owner_that_is_killed() -> None:
 def test_a_transfer_ends_when_the_trainer_has_done_its_part(monkeypatch: pytest.MonkeyPatch) -> None:
     """The server may answer before."""
     one, done = object.__new__(transfer.Transfer), list[int]()
-    monkeypatch.setattr(one, "_ask", lambda path, body: None, raising=False)
-    one._together("/update_weights", dict, lambda: (time.sleep(0.1), done.append(1)))
+    monkeypatch.setattr(one, "_request", lambda path, body: None, raising=False)
+    one._request_with_collective("/update_weights", dict, lambda: (time.sleep(0.1), done.append(1)))
     assert done

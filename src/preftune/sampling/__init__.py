@@ -1,1 +1,1 @@
-"""Responses sampled from a model, many at once."""
+"""Batched text generation (inference, rollouts) with the local engine or with a vLLM server."""

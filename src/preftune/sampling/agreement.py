@@ -1,4 +1,4 @@
-"""Compare a sampler's log-probabilities with the trainer's: of sampled responses, and of a text that shows which weights are served."""
+"""Sampler-trainer mismatch: compare log-probabilities on sampled responses, and verify weight syncs on a probe text."""
 
 from __future__ import annotations
 
@@ -18,34 +18,41 @@ from preftune.models.values import token_values
 from preftune.sampling.samples import Sample
 
 PROBE = (
-    "Late in the autumn the ferry stopped at seven small harbours, and at each of them the captain handed over letters, flour and news. "
-    "How many days did the whole journey take, if every stop lasted four hours and the sea between two of them took a night?"
+    "Late in the autumn the ferry stopped at seven small harbours, "
+    "and at each of them the captain handed over letters, flour and news. "
+    "How many days did the whole journey take, "
+    "if every stop lasted four hours and the sea between two of them took a night?"
 )
-"""A text that both sides read."""
+"""A fixed text that both the sampler and the trainer score."""
 TOLERANCE = {torch.float32: 1e-3, torch.bfloat16: 0.15}
-"""Mean difference of a token's log-probability (nats) between two correct implementations, at most, by number format."""
+"""Largest mean per-token log-probability difference (nats) between two correct implementations, by dtype."""
 
 
 @dataclass(frozen=True)
 class Agreement:
-    """How the log-probabilities of the same tokens differ between sampler and trainer."""
+    """Differences between the sampler's and the trainer's log-probabilities of the same tokens."""
 
     tokens: int
     mean: float
     """Mean absolute difference per token, in nats."""
     most: float
-    """The largest difference."""
+    """Maximum absolute difference."""
     k3: float
-    """Estimate of KL(sampler || trainer) per token: the mean of exp(d) - 1 - d, d = trainer - sampler. Never negative, and unbiased for
-    tokens sampled at temperature 1 without truncation (Schulman, Approximating KL Divergence, 2020)."""
+    """The k3 estimate of KL(sampler || trainer) per token: the mean of exp(d) - 1 - d, with d = trainer - sampler.
+
+    Never negative, and unbiased for tokens sampled at temperature 1 without truncation (Schulman, Approximating KL
+    Divergence, 2020).
+    """
 
     @classmethod
     def of(cls, sampler: Sequence[float] | np.ndarray, trainer: Sequence[float] | np.ndarray) -> Self:
-        """From two sequences of log-probabilities of the same tokens."""
-        d = np.asarray(trainer, dtype=float) - np.asarray(sampler, dtype=float)
-        if not d.size:
+        """Compute the statistics from two sequences of log-probabilities of the same tokens."""
+        log_ratio = np.asarray(trainer, dtype=float) - np.asarray(sampler, dtype=float)
+        if not log_ratio.size:
             raise ValueError("no token to compare")
-        return cls(len(d), float(np.abs(d).mean()), float(np.abs(d).max()), float((np.expm1(d) - d).mean()))
+        distance = np.abs(log_ratio)
+        k3 = (np.expm1(log_ratio) - log_ratio).mean()
+        return cls(len(log_ratio), float(distance.mean()), float(distance.max()), float(k3))
 
     def __str__(self) -> str:
         return t(
@@ -60,36 +67,40 @@ class Agreement:
 def response_logps(
     model: LanguageModel, prompts: Sequence[Sequence[int]], responses: Sequence[Sequence[int]]
 ) -> list[np.ndarray]:
-    """[T] log-probability at temperature 1 of each token of each response to its prompt (token ids)."""
-    ids = lambda tokens: np.asarray(tokens, dtype=np.int64)
-    record = lambda p, r: TokenizedRecord(
-        "", "", ids(p), (ids(r),), (False,), np.zeros(1), np.zeros((1, 1)), images=images_of(p)
+    """Return each response's [T] token log-probabilities at temperature 1, given its prompt (both as token ids)."""
+    records = [_make_record(prompt, response) for prompt, response in zip(prompts, responses, strict=True)]
+    return token_values(model, records)
+
+
+def _make_record(prompt: Sequence[int], response: Sequence[int]) -> TokenizedRecord:
+    prompt_ids = np.asarray(prompt, dtype=np.int64)
+    response_ids = np.asarray(response, dtype=np.int64)
+    return TokenizedRecord(
+        "", "", prompt_ids, (response_ids,), (False,), np.zeros(1), np.zeros((1, 1)), images=images_of(prompt)
     )
-    return token_values(model, [record(*pair) for pair in zip(prompts, responses, strict=True)])
 
 
 def agreement(model: LanguageModel, samples: Sequence[tuple[Sequence[int], Sample]]) -> Agreement:
-    """Compare samples, each with its prompt, with the model that they should come from."""
-    ours = response_logps(model, [prompt for prompt, _ in samples], [sample.ids for _, sample in samples])
-    return Agreement.of(np.concatenate([sample.logp for _, sample in samples]), np.concatenate(ours))
+    """Compare the log-probabilities in (prompt, sample) pairs with those of the model they should come from."""
+    prompts = [prompt for prompt, _ in samples]
+    trainer_logps = response_logps(model, prompts, [sample.ids for _, sample in samples])
+    return Agreement.of(np.concatenate([sample.logp for _, sample in samples]), np.concatenate(trainer_logps))
 
 
 def summary(result: Agreement, compute: torch.dtype) -> str:
-    """One line for the user, with a warning if sampler and trainer cannot be the same model."""
+    """Return a one-line summary, with a warning if the sampler and the trainer cannot be the same model."""
     line = t("log-probabilities of vLLM and of this model differ by {result}", result)
-    return (
-        line
-        if result.mean <= TOLERANCE[compute]
-        else t("[yellow]{line}: is it the same model that is served?[/yellow]", line)
-    )
+    if result.mean <= TOLERANCE[compute]:
+        return line
+    return t("[yellow]{line}: is it the same model that is served?[/yellow]", line)
 
 
 class ServedWeights:
-    """Checks that a server uses the weights that it was sent, by a text's [T] log-probabilities on both sides.
+    """Verifies that a server uses the weights it was sent, from both sides' [T] log-probabilities of a probe text.
 
-    A tolerance alone would miss a training step that changes them by less. So two things are checked besides: the sides differ by little
-    more than at the first check, and the served ones have moved since the last. They need not have moved by the same: in bf16, rounding
-    changes them as much as a small step does.
+    A tolerance alone would miss a training step whose effect is below it, so two more conditions are checked: the
+    mismatch is not much larger than at the first check, and the served log-probabilities have moved since the last
+    check. They need not move by the same amount, because bf16 rounding changes them as much as a small step does.
     """
 
     def __init__(self, compute: torch.dtype) -> None:
@@ -99,16 +110,18 @@ class ServedWeights:
         self.last: tuple[np.ndarray, np.ndarray] | None = None
 
     def check(self, served: np.ndarray, new: np.ndarray) -> Agreement:
-        """How the sides agree; `new` are the trainer's log-probabilities. Raises UserError if other weights are served."""
+        """Compare `served` with the trainer's `new` log-probabilities. Raises UserError if the weights differ."""
         result = Agreement.of(served, new)
         wrong = not result.mean <= self.tolerance
         if self.first is None or self.last is None:
-            self.first, self.noise = new, _rms(served - new)
+            self.first = new
+            self.noise = _rms(served - new)
         else:
-            served_before, before = self.last
-            step = _rms(new - before)
-            wrong |= _rms(served - new) > 4 * self.noise + 0.1 * min(step, _rms(new - self.first))
-            wrong |= step > 0.1 * self.noise and _rms(served - served_before) < 0.1 * step
+            served_before, trainer_before = self.last
+            step = _rms(new - trainer_before)
+            drifted = _rms(served - new) > 4 * self.noise + 0.1 * min(step, _rms(new - self.first))
+            stale = step > 0.1 * self.noise and _rms(served - served_before) < 0.1 * step
+            wrong = wrong or drifted or stale
         if wrong:
             raise UserError(
                 t("the sampler does not serve the new weights: log-probabilities differ by {result}", result),

@@ -1,7 +1,7 @@
-"""Keys and values of responses under way: those of a prompt once for all its responses, and each response's own.
+"""KV cache with prefix sharing: a prompt's keys and values are stored once for all its responses.
 
-A decoding step reads one packed row of B new tokens, one for each response. Each attends to its prompt, together with all other responses
-to that prompt, and to the tokens of its own response so far.
+A decoding step runs one packed row of B new tokens, one per response. Each token attends to its prompt, batched with
+the other responses to that prompt, and to the earlier tokens of its response.
 """
 
 from __future__ import annotations
@@ -17,35 +17,39 @@ from preftune.models.attention import PackedPlan
 from preftune.models.cpu import faster
 
 GROW = 32
-"""Tokens that a full store gains room for."""
+"""A store's token capacity is rounded up to a multiple of this."""
 
 
 class Store:
-    """Keys [rows, Hkv, d, tokens] and values [rows, Hkv, tokens, d] of one layer; it grows as needed."""
+    """Keys [rows, Hkv, d, tokens] and values [rows, Hkv, tokens, d] of one layer, grown on demand."""
 
     def __init__(self) -> None:
         self.data: tuple[Tensor, Tensor] | None = None
 
     def reserve(self, rows: int, tokens: int, like: Tensor) -> tuple[Tensor, Tensor]:
-        """Keys and values with room for so many rows and tokens; `like` [.., Hkv, d] gives heads, width and type."""
+        """Return keys and values with at least this capacity. `like` [.., Hkv, d] gives the head shape and dtype."""
         old = self.data
-        if old is None or rows > len(old[1]) or tokens > old[1].shape[2]:
-            if old is not None:
-                rows, tokens = max(rows, len(old[1])), max(tokens, old[1].shape[2])
-            heads, width = like.shape[-2:]
-            tokens = -(-tokens // GROW) * GROW
-            self.data = like.new_zeros((rows, heads, width, tokens)), like.new_zeros((rows, heads, tokens, width))
-            if old is not None:
-                self.data[0][: len(old[0]), :, :, : old[0].shape[3]] = old[0]
-                self.data[1][: len(old[1]), :, : old[1].shape[2]] = old[1]
-        assert self.data is not None
+        if old is not None:
+            old_rows, _, old_tokens, _ = old[1].shape
+            if rows <= old_rows and tokens <= old_tokens:
+                return old
+            rows = max(rows, old_rows)
+            tokens = max(tokens, old_tokens)
+        heads, head_dim = like.shape[-2:]
+        tokens = -(-tokens // GROW) * GROW
+        keys = like.new_zeros((rows, heads, head_dim, tokens))
+        values = like.new_zeros((rows, heads, tokens, head_dim))
+        if old is not None:
+            keys[:old_rows, :, :, :old_tokens] = old[0]
+            values[:old_rows, :, :old_tokens] = old[1]
+        self.data = keys, values
         return self.data
 
     def move(self, source: list[int], target: list[int]) -> None:
-        """Copy whole rows, which are in order. Those that have no tokens yet may have no place here."""
-        for part in self.data or ():
-            there = bisect_left(source, len(part))
-            part[target[:there]] = part[source[:there]]
+        """Copy the rows `source` (ascending) to `target`. Rows without tokens may be unallocated, and are skipped."""
+        for tensor in self.data or ():
+            allocated = bisect_left(source, len(tensor))
+            tensor[target[:allocated]] = tensor[source[:allocated]]
 
 
 class Cache:
@@ -57,11 +61,13 @@ class Cache:
 
 
 class Prefill(PackedPlan):
-    """Reads new prompts: their keys and values go into the cache, from slot `first` on."""
+    """Attention plan for new prompts. It writes their keys and values to the cache, starting at slot `first`."""
 
     def __init__(self, cache: Cache, lengths: tuple[int, ...], first: int, shared: int = 0) -> None:
         super().__init__(Layout(tuple((length, ()) for length in lengths), shared))
-        self.lengths, self.first, self.stores = lengths, first, iter(cache.prompts)
+        self.lengths = lengths
+        self.first = first
+        self.stores = iter(cache.prompts)
 
     def attend(
         self,
@@ -74,45 +80,50 @@ class Prefill(PackedPlan):
         softcap: float | None,
         sinks: Tensor | None,
     ) -> Tensor:
-        """The attention of the row; called once a layer."""
-        new = [self.layout.spread(x, 1).split(self.lengths, 1) for x in (k.to(v.dtype), v)]
+        """Cache the keys and values, and compute attention over the packed row. Called once per layer."""
+        new_keys = self.layout.spread(k.to(v.dtype), 1).split(self.lengths, 1)
+        new_values = self.layout.spread(v, 1).split(self.lengths, 1)
         keys, values = next(self.stores).reserve(self.first + len(self.lengths), max(self.lengths), v.transpose(0, 1))
-        for slot, (a, b) in enumerate(zip(*new, strict=True), start=self.first):
-            keys[slot, :, :, : a.shape[1]] = a.mT
-            values[slot, :, : b.shape[1]] = b
+        for slot, (key, value) in enumerate(zip(new_keys, new_values, strict=True), start=self.first):
+            keys[slot, :, :, : key.shape[1]] = key.mT
+            values[slot, :, : value.shape[1]] = value
         return super().attend(q, k, v, window=window, scaling=scaling, softcap=softcap, sinks=sinks)
 
 
 class Rows(NamedTuple):
-    """The B responses of a decoding step, by prompt."""
+    """The B responses of a decoding step, grouped by prompt."""
 
     slots: Tensor
-    """[G, most] the responses to each prompt, then -1."""
+    """[G, largest group] row indices of each prompt's responses, padded with -1."""
     place: Tensor
-    """[B] where each response is in the flattened `slots`."""
+    """[B] index of each response in the flattened `slots`."""
     prompt: Tensor
-    """[B] tokens of its prompt."""
+    """[B] prompt lengths."""
     own: Tensor
-    """[B] tokens that it has in the cache."""
+    """[B] number of cached response tokens."""
 
     @classmethod
     def of(cls, group: Tensor, own: Tensor, lengths: Tensor) -> Rows:
-        """Row b belongs to prompt `group[b]`, of `lengths[group[b]]` tokens, and has `own[b]` tokens."""
-        order, counts = torch.argsort(group, stable=True), torch.bincount(group, minlength=len(lengths))
-        most, first = int(counts.max()), counts.cumsum(0) - counts
+        """Group the rows. Row b has `own[b]` tokens and belongs to prompt `group[b]`, of length `lengths[group[b]]`."""
+        order = torch.argsort(group, stable=True)
+        counts = torch.bincount(group, minlength=len(lengths))
+        group_size = int(counts.max())
+        starts = counts.cumsum(0) - counts
+        row_index = torch.arange(len(group), device=group.device)
         place = torch.empty_like(group)
-        place[order] = group[order] * most + torch.arange(len(group), device=group.device) - first[group[order]]
-        slots = group.new_full((len(lengths) * most,), -1)
-        slots[place] = torch.arange(len(group), device=group.device)
-        return cls(slots.view(len(lengths), most), place, lengths[group], own)
+        place[order] = group[order] * group_size + row_index - starts[group[order]]
+        slots = group.new_full((len(lengths) * group_size,), -1)
+        slots[place] = row_index
+        return cls(slots.view(len(lengths), group_size), place, lengths[group], own)
 
 
 class Decode:
-    """One step: row b reads the `own[b]`-th token of a response (from 0) to the prompt in slot `group[b]`."""
+    """Attention plan for one decoding step: row b is token `own[b]` (from 0) of a response to cache slot `group[b]`."""
 
     def __init__(self, cache: Cache, group: Tensor, own: Tensor, lengths: Tensor) -> None:
         self.stores = zip(cache.prompts, cache.responses, strict=True)
-        self.rows, self.longest = Rows.of(group, own, lengths), int(own.max()) + 1
+        self.rows = Rows.of(group, own, lengths)
+        self.longest = int(own.max()) + 1
         self.position = self.rows.prompt + own
 
     def attend(
@@ -126,17 +137,17 @@ class Decode:
         softcap: float | None,
         sinks: Tensor | None,
     ) -> Tensor:
-        """[H, B, d] queries over [Hkv, B, d] new keys and all cached ones; called once a layer."""
+        """Attend with [H, B, d] queries to [Hkv, B, d] new keys and all cached ones. Called once per layer."""
         q, k, v = (x.transpose(0, 1) for x in (q, k.to(v.dtype), v))
         prompts, responses = next(self.stores)
         assert prompts.data is not None
-        own = responses.reserve(len(v), self.longest, v)
-        return decode_attention(q, k, v, *prompts.data, *own, self.rows, window, scaling, softcap, sinks).transpose(
-            0, 1
-        )
+        response_kv = responses.reserve(len(v), self.longest, v)
+        output = decode_attention(q, k, v, *prompts.data, *response_kv, self.rows, window, scaling, softcap, sinks)
+        return output.transpose(0, 1)
 
 
 def _example(dtype: torch.dtype) -> tuple[Any, ...]:
+    """Return example arguments on which the compiled kernel is checked against `decode_attention`."""
     rows = Rows.of(torch.tensor([0, 1, 0, 1, 1]), torch.tensor([3, 0, 40, 7, 33]), torch.tensor([21, 6]))
     q, *new = (torch.randn(5, heads, 16).to(dtype) for heads in (4, 2, 2))
     stores = (
@@ -160,30 +171,42 @@ def decode_attention(
     softcap: float | None,
     sinks: Tensor | None,
 ) -> Tensor:
-    """[B, H, d] attention of queries [B, H, d], after new keys and values [B, Hkv, d] have been added to those of the responses."""
-    (count, heads, width), kv, places = q.shape, k.shape[1], prompt_keys.shape[3]
-    index, (groups, most) = torch.arange(count, device=q.device), rows.slots.shape
+    """Cache the new keys and values [B, Hkv, d] of the responses, and return the [B, H, d] attention output for `q`."""
+    count, heads, head_dim = q.shape
+    kv_heads = k.shape[1]
+    prompt_capacity = prompt_keys.shape[3]
+    response_capacity = own_keys.shape[3]
+    groups, group_size = rows.slots.shape
+    index = torch.arange(count, device=q.device)
     own_keys[index, :, :, rows.own] = k
     own_values[index, :, rows.own] = v
-    by_prompt = lambda x: x[rows.slots].transpose(1, 2).flatten(2, 3)  # [G, Hkv, most * heads of a key, ..]
-    by_row = lambda x: x.unflatten(2, (most, -1)).transpose(1, 2).flatten(0, 1)[rows.place]
-    query = (q * scaling).to(v.dtype).view(count, kv, -1, width)
+
+    def by_prompt(x: Tensor) -> Tensor:
+        """Regroup [B, Hkv, H / Hkv, ..] as [G, Hkv, group_size * H / Hkv, ..]."""
+        return x[rows.slots].transpose(1, 2).flatten(2, 3)
+
+    def by_row(x: Tensor) -> Tensor:
+        """Invert `by_prompt`."""
+        return x.unflatten(2, (group_size, -1)).transpose(1, 2).flatten(0, 1)[rows.place]
+
+    query = (q * scaling).to(v.dtype).view(count, kv_heads, -1, head_dim)
     scores = torch.cat([by_row(by_prompt(query) @ prompt_keys[:groups]), query @ own_keys[:count]], -1)
     if softcap is not None:
         scores = torch.tanh(scores / softcap) * softcap
-    scores = scores.masked_fill(
-        ~_visible(rows, places, own_keys.shape[3], window)[:, None, None], torch.finfo(scores.dtype).min
-    )
+    visible = _visible(rows, prompt_capacity, response_capacity, window)
+    scores = scores.masked_fill(~visible[:, None, None], torch.finfo(scores.dtype).min)
     if sinks is not None:
-        scores = torch.cat([scores, sinks.to(scores.dtype).view(1, kv, -1, 1).expand(count, -1, -1, 1)], -1)
+        scores = torch.cat([scores, sinks.to(scores.dtype).view(1, kv_heads, -1, 1).expand(count, -1, -1, 1)], -1)
     weights = torch.softmax(scores, -1)
-    own = weights[..., places : places + own_keys.shape[3]] @ own_values[:count]
-    return (by_row(by_prompt(weights[..., :places]) @ prompt_values[:groups]) + own).reshape(count, heads, width)
+    from_response = weights[..., prompt_capacity : prompt_capacity + response_capacity] @ own_values[:count]
+    from_prompt = by_row(by_prompt(weights[..., :prompt_capacity]) @ prompt_values[:groups])
+    return (from_prompt + from_response).reshape(count, heads, head_dim)
 
 
-def _visible(rows: Rows, prompt: int, own: int, window: int | None) -> Tensor:
-    """[B, prompt + own] which of the places in the stores each row's new token sees."""
-    at, behind = (torch.arange(n, device=rows.own.device) for n in (prompt, own))
-    distance = torch.cat([(rows.prompt + rows.own)[:, None] - at, rows.own[:, None] - behind], 1)
-    used = torch.cat([at < rows.prompt[:, None], behind <= rows.own[:, None]], 1)
-    return used & (distance < (window or 2**40))
+def _visible(rows: Rows, prompt_capacity: int, response_capacity: int, window: int | None) -> Tensor:
+    """Return the [B, prompt_capacity + response_capacity] mask of cache entries that each new token attends to."""
+    prompt_index = torch.arange(prompt_capacity, device=rows.own.device)
+    response_index = torch.arange(response_capacity, device=rows.own.device)
+    distance = torch.cat([(rows.prompt + rows.own)[:, None] - prompt_index, rows.own[:, None] - response_index], 1)
+    filled = torch.cat([prompt_index < rows.prompt[:, None], response_index <= rows.own[:, None]], 1)
+    return filled & (distance < (window or 2**40))

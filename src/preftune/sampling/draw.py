@@ -1,4 +1,4 @@
-"""From prompts to records with responses. Finished samples are saved at once, so that a stopped run can resume."""
+"""Sample responses to a dataset of prompts. Each is journaled as it finishes, so an interrupted run can resume."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Sampler(Protocol):
 
     @property
     def window(self) -> int | None:
-        """Most tokens of prompt and response together that the model can read; None or 0 while that is not known."""
+        """The context window in tokens (prompt plus response); None or 0 while it is unknown."""
         ...
 
     def generate(
@@ -40,7 +40,7 @@ class Sampler(Protocol):
         *,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> Iterator[Sample]:
-        """Yield `n` responses to each prompt, or those with the numbers `n`, until `should_stop` returns True."""
+        """Yield `n` responses per prompt, or those with the indices in `n`, until `should_stop` returns True."""
         ...
 
 
@@ -58,72 +58,88 @@ def sample_to_file(
     stop: GracefulStop,
     draws: Mapping[str, int] | None = None,
 ) -> list[Example]:
-    """Write `n` responses to each prompt to `output`, as records from `source`. Raises Stopped after a signal; the same call continues.
+    """Sample `n` responses per prompt and write them to `output` as records from `source`.
 
-    `facts` name the model and how it is run: unfinished work with other facts is refused. The sampler is opened only if it is needed.
-    `draws` are the numbers of the first draws by record id, 0 by default: records with the same prompt and draw get the same responses.
+    Raises Stopped after a signal; repeating the call resumes. `facts` identify the model and how it is run, and
+    unfinished work with different `facts` is rejected. The sampler is opened only if responses are missing. `draws`
+    maps a record id to the index of its first sample (default 0): the same prompt and index give the same response.
     """
-    first = [(draws or {}).get(example.id, 0) for example in examples]
+    offsets = [(draws or {}).get(example.id, 0) for example in examples]
     header = json.loads(json.dumps({"samples": 1, "seed": seed, **asdict(sampling), **facts}))
     total = n * len(examples)
     with partial(output, header) as journal:
-        if any(missing := _missing(examples, n, journal)):
+        missing = _missing(examples, n, journal)
+        if any(missing):
             sampler, tokenizer = open_sampler()
             prompts = [tokenizer.encode_prompt(example.prompt, example.tools) for example in examples]
-            numbers = [[least + k for k in own] for least, own in zip(first, missing, strict=True)]
+            numbers = []
+            for offset, indices in zip(offsets, missing, strict=True):
+                numbers.append([offset + index for index in indices])
 
-            def draw(on_done: Callable[..., None], should_stop: Callable[[], bool]) -> bool | None:
-                done, tokens, start = total - sum(map(len, missing)), 0, time.monotonic()
+            def sample_missing(on_done: Callable[..., None], should_stop: Callable[[], bool]) -> bool | None:
+                done = total - sum(map(len, missing))
+                tokens = 0
+                start = time.monotonic()
                 on_done(done)
-                for drawn in sampler.generate(prompts, numbers, sampling, seed, should_stop=should_stop):
-                    sample = replace(drawn, number=drawn.number - first[drawn.prompt])
+                for generated in sampler.generate(prompts, numbers, sampling, seed, should_stop=should_stop):
+                    sample = replace(generated, number=generated.number - offsets[generated.prompt])
                     journal.add(_line(examples[sample.prompt], sample, tokenizer))
-                    tokens, done = tokens + len(sample.written), done + 1
+                    tokens += len(sample.written)
+                    done += 1
                     on_done(done, f"{tokens / max(time.monotonic() - start, 1e-9):.0f} tokens/s")
                 return done == total or None
 
-            work_through(draw, console, t("responses of {source}", source), total, stop)
+            work_through(sample_missing, console, t("responses of {source}", source), total, stop)
         records = _records(examples, journal, n, source)
         formats.write(records, output)
     return records
 
 
 def _missing(examples: Sequence[Example], n: int, journal: Journal) -> list[list[int]]:
-    """Numbers of the responses that the journal does not hold yet, by prompt."""
-    return [[k for k in range(n) if k not in journal.done.get(example.id, ())] for example in examples]
+    """Return, for each prompt, the indices of the responses that are not in the journal yet."""
+    missing = []
+    for example in examples:
+        done = journal.done.get(example.id, ())
+        missing.append([number for number in range(n) if number not in done])
+    return missing
 
 
 def _records(examples: Sequence[Example], journal: Journal, n: int, source: str) -> list[Example]:
-    """The prompts as records with their responses, by number.
+    """Build records from the prompts and their journaled responses, in index order.
 
-    A response's `meta` has the model's name, how the response ended and its log-probabilities. After several turns, a record has the
-    responses that follow the same ones.
+    Multi-turn responses are grouped into one record for each distinct history before the final turn.
     """
-    meta = lambda line: {"model": source, **{name: line[name] for name in ("finish", "tokens", "logp", "drawn_logp")}}
     records = []
     for example in examples:
-        after: dict[str, list[Response]] = {}
-        for line in (journal.done[example.id][number] for number in range(n)):
-            more = {"score": line.get("reward"), "extra": line.get("extra", {})}
-            response = Response(line["text"], finished=line["finish"] == "stop", meta=meta(line), **more)
-            after.setdefault(json.dumps([line.get("opening", ""), line.get("turns", [])]), []).append(response)
-        for before, responses in after.items():
+        by_history: dict[str, list[Response]] = {}
+        for number in range(n):
+            line = journal.done[example.id][number]
+            history = json.dumps([line.get("opening", ""), line.get("turns", [])])
+            by_history.setdefault(history, []).append(_build_response(line, source))
+        for history, responses in by_history.items():
             record = replace(example, responses=tuple(responses), source=example.source or source)
-            if before != NOTHING:
-                record = replace(record, prompt=_continued(example.prompt, *json.loads(before)))
+            if history != NOTHING:
+                record = replace(record, prompt=_continued(example.prompt, *json.loads(history)))
                 record = replace(record, id=record_id(record))
             records.append(record)
     return records
 
 
+def _build_response(line: dict[str, Any], source: str) -> Response:
+    """Convert a journal line to a response whose `meta` has the model name, finish reason and log-probabilities."""
+    meta = {"model": source, **{name: line[name] for name in ("finish", "tokens", "logp", "drawn_logp")}}
+    optional = {"score": line.get("reward"), "extra": line.get("extra", {})}
+    return Response(line["text"], finished=line["finish"] == "stop", meta=meta, **optional)
+
+
 NOTHING = json.dumps(["", []])
-"""No turns between the prompt and the response."""
+"""History key of a response that directly follows its prompt."""
 
 
 def _continued(
     prompt: str | tuple[Message, ...], opening: str, turns: Sequence[Mapping[str, Any]]
 ) -> tuple[Message, ...]:
-    """The prompt, with what was added to its last message, and the turns after it."""
+    """Return the prompt with `opening` appended to its last message, followed by `turns`."""
     *first, last = as_turns(prompt)
     return (*first, replace(last, content=last.content + opening), *map(_message, turns))
 
@@ -137,7 +153,7 @@ def _extra(turn: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _line(example: Example, sample: Sample, tokenizer: ChatTokenizer) -> dict[str, Any]:
-    """One sample as the journal holds it."""
+    """Convert a sample to its journal line."""
     text = tokenizer.sampled_text(example.prompt, sample.ids, sample.text_end)
     line = {
         "prompt": example.id,
@@ -146,7 +162,8 @@ def _line(example: Example, sample: Sample, tokenizer: ChatTokenizer) -> dict[st
         "finish": sample.finish,
         "tokens": len(sample.written),
     }
-    if (dialogue := sample.dialogue) is not None:
+    dialogue = sample.dialogue
+    if dialogue is not None:
         answer = dialogue.messages[dialogue.last]
         line |= {"text": answer["content"], "extra": _extra(answer), "reward": dialogue.reward}
         line |= {"opening": dialogue.opening, "turns": dialogue.messages[: dialogue.last]}

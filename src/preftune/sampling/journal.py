@@ -1,4 +1,4 @@
-"""Results on disk as they come, one JSON line each, so that a killed command continues without losing or repeating one."""
+"""Append-only JSONL journal of results, so that a killed command resumes without losing or repeating any."""
 
 from __future__ import annotations
 
@@ -23,25 +23,28 @@ from preftune.runs.signals import GracefulStop, Stopped
 
 Made = TypeVar("Made")
 SYNC_EVERY = 2.0
-"""Seconds between calls that force what was written to the disk."""
+"""Seconds between `fsync` calls."""
 
 
 class Journal:
     """An append-only file that one process writes: a header line with the settings, then one line for each result.
 
-    `done[id][number]` is the result for a response to the prompt with that id. A damaged line counts as missing, and the last line on a
-    response holds. A result must be as JSON gives it back: who goes on with it then has what a resumed command reads.
+    `done[id][number]` is the result for one response to the prompt with that id. A damaged line counts as missing, and
+    the last line for a response wins. Results must survive a JSON round trip unchanged, so that an uninterrupted
+    command sees the same values as a resumed one.
     """
 
     def __init__(self, path: Path, header: dict[str, Any], *, replace: bool = False) -> None:
-        """With `replace` a file with other settings is begun anew: for part of a run, whose settings were compared when it went on."""
-        self.path, self.header, self._replace = path, header, replace
+        """With `replace`, overwrite a file with other settings. Use it inside a run, which checks them on resume."""
+        self.path = path
+        self.header = header
+        self._replace = replace
         self.done: dict[str, dict[int, dict[str, Any]]] = {}
         self.notes: list[dict[str, Any]] = []
         self._synced = 0.0
 
     def __enter__(self) -> Self:
-        """Open the file and drop a half-written last line. Raises UserError if it has other settings or another process writes it."""
+        """Open the file and drop a half-written last line. Raises UserError if it is locked or has other settings."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         self._file = self.path.open("a+b")
         try:
@@ -55,7 +58,7 @@ class Journal:
                 lines = []
             if len(lines) > 1 or (lines and _parsed(lines[0]) is None):
                 self._check_header(lines[0])
-            else:  # no result would be lost, so other settings may begin anew
+            else:  # no result would be lost, so start over even if the settings differ
                 self._file.truncate(0)
                 self._append(self.header)
         except BaseException:
@@ -81,12 +84,12 @@ class Journal:
         self.done.setdefault(result["prompt"], {})[result["number"]] = result
 
     def note(self, reply: dict[str, Any]) -> None:
-        """Append what results will be made of, such as one reply of a judge; it has at least `question`."""
+        """Append an intermediate result, such as one reply of a judge; it has at least `question`."""
         self._append(reply)
         self.notes.append(reply)
 
     def samples(self) -> Iterator[dict[str, Any]]:
-        """All results, prompt by prompt."""
+        """Iterate over all results, prompt by prompt."""
         return (result for by_number in self.done.values() for result in by_number.values())
 
     def _append(self, value: dict[str, Any]) -> None:
@@ -107,18 +110,17 @@ class Journal:
             pass
 
     def _check_header(self, line: bytes) -> None:
-        earlier = _parsed(line)
-        if earlier is None:
+        stored = _parsed(line)
+        if stored is None:
             fix = t("Remove {name}, or choose another output.", self.path.name)
             raise UserError(
                 "this file holds no unfinished samples, or its first line is damaged", where=str(self.path), fix=fix
             )
-        changed = sorted(
-            name for name in self.header.keys() | earlier.keys() if self.header.get(name) != earlier.get(name)
-        )
+        names = self.header.keys() | stored.keys()
+        changed = sorted(name for name in names if self.header.get(name) != stored.get(name))
         if changed:
             changes = "; ".join(
-                f"{name} was {earlier.get(name)!r} and is now {self.header.get(name)!r}" for name in changed
+                f"{name} was {stored.get(name)!r} and is now {self.header.get(name)!r}" for name in changed
             )
             fix = t("Use the same settings, remove {name}, or choose another output.", self.path.name)
             raise UserError(
@@ -139,34 +141,36 @@ def _parsed(line: bytes) -> dict[str, Any] | None:
 def work_through(
     do: Callable[..., Made | None], console: Console, title: str, total: int, stop: GracefulStop | None = None
 ) -> Made:
-    """What `do(on_done=..., should_stop=...)` makes of the results in the journal and new ones, `total` together; shows the progress.
+    """Run `do(on_done=..., should_stop=...)` with a progress bar over `total` results, and return its value.
 
-    `do` first tells `on_done` how many results it has already, and returns None where a signal ended it. Then this raises Stopped, and the
-    same command goes on from there.
+    `do` first calls `on_done` with the number of results already in the journal, and returns None if a signal
+    interrupts it. This function then raises Stopped, and the same command resumes from there.
     """
-    with nullcontext(stop) if stop else GracefulStop() as signals, meter(console, title, total) as shown:
-        known: list[int] = []
+    stop_context = nullcontext(stop) if stop else GracefulStop()
+    with stop_context as signals, meter(console, title, total) as progress:
+        last_done: int | None = None
 
         def on_done(done: int, note: str = "") -> None:
-            if done and not known:
+            nonlocal last_done
+            if done and last_done is None:
                 console.print(
                     t("continuing: {done} of {total} {title} are done", done, total, t(title)), soft_wrap=True
                 )
-                shown.before = done
-            known[:] = [done]
-            shown.at(done, note)
+                progress.before = done
+            last_done = done
+            progress.at(done, note)
 
-        made = do(on_done=on_done, should_stop=signals.is_requested)
-    if made is None:
-        raise signals.stopped(t("{done} of {total} {title} are kept", sum(known), total, t(title)))
-    return made
+        result = do(on_done=on_done, should_stop=signals.is_requested)
+    if result is None:
+        raise signals.stopped(t("{done} of {total} {title} are kept", last_done or 0, total, t(title)))
+    return result
 
 
 @contextmanager
 def partial(output: Path, header: dict[str, Any]) -> Iterator[Journal]:
-    """A journal beside `output` while that is being made; it is removed when the block ends without an error.
+    """Open a journal next to `output`, and delete it if the block ends without an error.
 
-    Raises UserError if another process makes this output, or has made it in the meantime.
+    Raises UserError if another process is writing this output, or has finished it in the meantime.
     """
     with Journal(output.with_name(f"{output.name}.partial"), header) as journal:
         refuse_existing(output)
@@ -182,7 +186,7 @@ def refuse_existing(output: Path) -> None:
 
 @contextmanager
 def results_in(output: str | Path | None) -> Iterator[Path]:
-    """The file for the results; without `output` one that is removed again."""
+    """Yield the path for the results: `output`, or a temporary file if that is None."""
     if output is not None:
         refuse_existing(writable(output))
         yield Path(output)

@@ -1,8 +1,9 @@
-"""Run a command, and end it with all its children when stdin closes: a server then never outlives whoever started it, killed or not.
+"""Process supervisor: run a command, and kill its process group when stdin closes.
 
-Run as a file, as the leader of a process group of its own, with a folder and the command. Who ends it in good order writes `KEEP` before
-closing; a pipe that closes without a word has lost its owner, and the folder is removed for it. Without a command there is only the folder.
-Imports nothing but the standard library.
+A server therefore never outlives its owner, even one that is killed. Run this file as the leader of a new process
+group, with a folder and the command as arguments. An owner that shuts down cleanly writes `KEEP` before closing the
+pipe; otherwise the owner is presumed dead and the folder is removed. Without a command, only the folder is cleaned up.
+Imports only the standard library.
 """
 
 from __future__ import annotations
@@ -16,33 +17,33 @@ import threading
 import time
 
 GRACE = 10.0
-"""Seconds between asking to end and ending."""
+"""Seconds between SIGTERM and SIGKILL."""
 KEEP = b"k"
-"""What an owner that lives on says of the folder."""
+"""Byte that a live owner writes to keep the folder."""
 
 
 def main(folder: str, command: list[str]) -> int:
-    """Exit code of the command."""
+    """Run the command under supervision and return its exit code."""
     if not command:
         os.read(0, 1)
         shutil.rmtree(folder, ignore_errors=True)
         return 0
     orphaned = threading.Event()
-    signal.signal(
-        signal.SIGTERM, lambda *_: None
-    )  # of the group's own ending; the command gets the default handler back
+    # Survive the SIGTERM that is sent to the whole group. The command gets the default handler back.
+    signal.signal(signal.SIGTERM, lambda *_: None)
     child = subprocess.Popen(command, stdin=subprocess.DEVNULL)
     threading.Thread(target=_until_closed, args=(folder, orphaned), daemon=True).start()
     code = child.wait()
     if orphaned.is_set():
         shutil.rmtree(folder, ignore_errors=True)
-    return code if code >= 0 else 128 - code  # as a shell says which signal ended it
+    return code if code >= 0 else 128 - code  # 128 + signal number, as in a shell
 
 
 def _until_closed(folder: str, orphaned: threading.Event) -> None:
     kept = False
-    while said := os.read(0, 1):  # not sys.stdin: its lock would be held while Python ends
-        kept |= said == KEEP
+    while byte := os.read(0, 1):  # not sys.stdin: its lock would be held during interpreter shutdown
+        if byte == KEEP:
+            kept = True
     if not kept:
         orphaned.set()
     os.killpg(0, signal.SIGTERM)

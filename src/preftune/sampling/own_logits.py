@@ -1,4 +1,4 @@
-"""A function of the user's own that changes the logits before a token is drawn: `f(logits, responses, **settings)`."""
+"""Custom logits processors: `f(logits, responses, **settings)` changes the logits before each token is sampled."""
 
 from __future__ import annotations
 
@@ -14,28 +14,29 @@ from preftune.runs.own_code import load
 from preftune.sampling.sampling import Sampling
 
 OwnLogits: TypeAlias = Callable[[Sequence[Sequence[int]], Tensor], Tensor]
-"""The token ids of B responses so far, and their logits [B, V] -> the changed logits [B, V]."""
+"""Maps the token ids of B partial responses and their logits [B, V] to new logits [B, V]."""
 
 
 def own_logits(sampling: Sampling) -> OwnLogits | None:
-    """The function that these settings name, if there is one."""
+    """Load the logits processor named in `sampling`, or return None if there is none."""
     if sampling.logits is None:
         return None
-    word, settings = sampling.logits
-    return partial(_changed, partial(load(word, "function"), **settings), word)
+    name, settings = sampling.logits
+    return partial(_changed, partial(load(name, "function"), **settings), name)
 
 
-def _changed(function: Callable[..., Tensor], word: str, responses: Sequence[Sequence[int]], logits: Tensor) -> Tensor:
-    """What the function returns. Raises UserError if that is of another shape, or leaves a response without a next token."""
+def _changed(function: Callable[..., Tensor], name: str, responses: Sequence[Sequence[int]], logits: Tensor) -> Tensor:
+    """Call the processor. Raises UserError if its result has another shape or masks every token of a response."""
     try:
         changed = function(logits.clone(), responses)
-        fits = changed.shape == logits.shape
+        same_shape = changed.shape == logits.shape
     except Exception as error:  # a user's function may raise anything
-        raise UserError(t("the function fails: {kind}: {error}", type(error).__name__, error), where=word) from error
-    if not fits or not bool(changed.amax(1).isfinite().all()):
+        raise UserError(t("the function fails: {kind}: {error}", type(error).__name__, error), where=name) from error
+    if not same_shape or not bool(changed.amax(1).isfinite().all()):
         what = t(
-            "the function must return logits like those that it gets, {shape}, with a token that can follow in each row",
+            "the function must return logits like those that it gets, {shape}, "
+            "with a token that can follow in each row",
             [*logits.shape],
         )
-        raise UserError(what, where=word)
+        raise UserError(what, where=name)
     return changed

@@ -1,4 +1,4 @@
-"""One model that answers prompts: with the engine of this process, or behind a vLLM server."""
+"""Open a model for generation, with either the in-process engine or a vLLM server as the backend."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from preftune.sampling.vllm import VllmServer
 
 
 class Responder:
-    """`with Responder(model, ...) as responder:` ends the server, if one was started, with the block.
+    """A model and its sampling backend. As a context manager, it stops the server on exit if it started one.
 
-    With `vllm`, a server that runs already must serve this model; with `reload` it is given the model's weights first.
+    With `vllm`, an external server must already serve this model, unless `reload` sends it the weights first.
     """
 
     def __init__(
@@ -45,9 +45,14 @@ class Responder:
         vllm: VllmConfig | None = None,
         reload: bool = False,
     ) -> None:
-        self.model, self.compute, self.device, self.console = model, compute, device, console
+        self.model = model
+        self.compute = compute
+        self.device = device
+        self.console = console
         self.system = system
-        self.cache_gb, self.vllm, self.reload = cache_gb, vllm, reload
+        self.cache_gb = cache_gb
+        self.vllm = vllm
+        self.reload = reload
         self.source = load.locate(model)
         self.tokenizer = load.load_tokenizer(
             self.source, chat_template=chat_template, plain_prompts=plain_prompts, system=system
@@ -61,14 +66,14 @@ class Responder:
         self.close()
 
     def close(self) -> None:
-        """End a server that was started here."""
+        """Stop the server if this object started it."""
         if self._server is not None:
             self._server.close()
             self._scratch.cleanup()
 
     @cached_property
     def policy(self) -> LanguageModel:
-        """The model in this process, loaded at first use."""
+        """The in-process model, loaded on first use."""
         with self.console.status(t("loading {name}", self.source.name)):
             policy = open_policy(self.source, compute=self.compute, device=self.device)
         for notice in policy.backbone.notices:
@@ -76,7 +81,7 @@ class Responder:
         return policy
 
     def open(self) -> tuple[Sampler, ChatTokenizer]:
-        """What samples from the model, and its tokenizer."""
+        """Return the sampler and the tokenizer, starting the backend if needed."""
         if self.vllm is None:
             policy = self.policy
             size = cache_size(self.cache_gb, self.device)
@@ -110,13 +115,14 @@ class Responder:
 
     @property
     def serves(self) -> bool:
-        """Whether there is a server now."""
+        """Whether a vLLM server is currently in use."""
         return self._server is not None
 
     def compare(self) -> dict[str, float]:
-        """End the server, which frees its memory, and compare its log-probabilities with the model's own; empty if it sampled nothing."""
+        """Stop the server to free its memory, and return sampler mismatch metrics (empty if nothing was sampled)."""
         self.close()
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is None or not server.seen:
             return {}
         result = agreement(self.policy, server.seen)
@@ -128,7 +134,7 @@ class Responder:
 
 
 def plain_folder(source: load.ModelSource, tokenizer: ChatTokenizer, scratch: Path) -> str:
-    """The model's own folder if other programs can read it; an adapter or other formats are first saved to `scratch`."""
+    """Return a plain safetensors folder of the model. Adapters and other formats are first converted into `scratch`."""
     source = source.plain
     root = Path(source.whole)
     if source.gguf is None and source.base is None and any(root.glob("*.safetensors")):

@@ -1,4 +1,7 @@
-"""From logits to tokens: temperature, top-k, top-p and min-p, and inverse-CDF sampling with one uniform number per token."""
+"""Token sampling: temperature, top-k, top-p (nucleus), min-p and repetition penalty.
+
+Tokens are sampled by inverse CDF, with one uniform number per token.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,14 @@ from preftune.language import t
 from preftune.runs.own_code import load, settings_for
 
 BLOCK = 64
-"""Tokens whose probabilities are summed before the cumulative sum."""
+"""Number of tokens whose probabilities are summed into one block before the cumulative sum."""
 CANDIDATES = 1024
-"""Most likely tokens that are sorted for top-p and min-p. If they are not enough, the whole vocabulary is sorted."""
+"""Number of top tokens sorted for top-p and min-p. If they do not suffice, the whole vocabulary is sorted."""
 
 
 @dataclass(frozen=True)
 class Sampling:
-    """How responses are sampled. In this order: repetition penalty, `logits`, temperature, top-k, top-p, min-p."""
+    """Sampling parameters, applied in this order: repetition penalty, `logits`, temperature, top-k, top-p, min-p."""
 
     max_new_tokens: int = 256
     temperature: float = 1.0
@@ -35,9 +38,9 @@ class Sampling:
     min_p: float = 0.0
     repetition_penalty: float = 1.0
     stop: tuple[str, ...] = ()
-    """A response ends before the first of these texts."""
+    """Stop strings: a response ends before the first occurrence of any of them."""
     logits: tuple[str, dict[str, Any]] | None = None
-    """The name of a function of the user's own that changes the logits, and its settings."""
+    """Name and settings of a custom logits processor."""
 
     def __post_init__(self) -> None:
         rules = (
@@ -57,10 +60,10 @@ class Sampling:
 
     @classmethod
     def of(cls, config: Any, temperature: float) -> Self:
-        """The settings of the config of a run that samples, at one temperature."""
+        """Build the parameters from a run's config, at the given temperature."""
         rollout = {setting.name: getattr(config.rollout, setting.name, None) for setting in fields(cls)}
-        own = config.logits and (config.logits, settings_for(load(config.logits, "function"), config.method))
-        return cls(**rollout | {"temperature": temperature, "logits": own})
+        processor = config.logits and (config.logits, settings_for(load(config.logits, "function"), config.method))
+        return cls(**rollout | {"temperature": temperature, "logits": processor})
 
     @property
     def truncates(self) -> bool:
@@ -69,14 +72,14 @@ class Sampling:
 
     @property
     def differs(self) -> bool:
-        """Whether tokens are drawn from another distribution than the model's at this temperature."""
+        """Whether the sampling distribution differs from the model's distribution at this temperature."""
         return self.truncates or self.logits is not None
 
 
 def uniforms(seed: int, prompt: Sequence[int], number: int, count: int) -> np.ndarray:
-    """[count] uniform numbers in [0, 1) for response `number` to `prompt` (token ids).
+    """Return [count] uniform numbers in [0, 1) for response `number` to `prompt` (token ids).
 
-    They depend on nothing else, so a response does not depend on the other responses in its batch.
+    They depend only on the arguments, so a response is independent of the other responses in its batch.
     """
     digest = hashlib.blake2b(np.asarray(prompt, dtype=np.int64).tobytes(), digest_size=16).digest()
     key = [seed, number, *np.frombuffer(digest, dtype=np.uint32).tolist()]
@@ -84,12 +87,12 @@ def uniforms(seed: int, prompt: Sequence[int], number: int, count: int) -> np.nd
 
 
 def stop_text_at(text: str, stop: Sequence[str]) -> int | None:
-    """Where the first of the stop texts begins in the text; None if there is none."""
-    return min((at for at in map(text.find, stop) if at >= 0), default=None)
+    """Return the index of the earliest stop string in `text`, or None if there is none."""
+    return min((index for index in map(text.find, stop) if index >= 0), default=None)
 
 
 def penalise(logits: Tensor, seen: Tensor, penalty: float) -> Tensor:
-    """Logits [B, V]; those of tokens marked in `seen` [B, V] are divided by the penalty if positive, else multiplied by it."""
+    """Penalise the [B, V] logits marked in `seen` [B, V]: divide positive ones by `penalty`, multiply the others."""
     return torch.where(seen, torch.where(logits > 0, logits / penalty, logits * penalty), logits)
 
 
@@ -100,84 +103,97 @@ def draw(
     seen: Tensor | None = None,
     change: Callable[[Tensor], Tensor] | None = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Sample one token for each row of `logits` [B, V] with `uniform` [B] in [0, 1), float64, which may be on the CPU.
+    """Sample one token for each row of `logits` [B, V].
 
-    A repetition penalty needs `seen` [B, V]. `change` is a function of the user's own from logits to logits.
+    `uniform` is [B] float64 in [0, 1) and may be on the CPU. A repetition penalty needs the mask `seen` [B, V].
+    `change` is a custom logits processor.
 
-    Returns [B] tokens, their log-probabilities under the model at temperature 1, and those under the distribution they were sampled from.
+    Returns three [B] tensors: the tokens, their log-probabilities under the model at temperature 1, and their
+    log-probabilities under the sampling distribution.
     """
     logits = logits.float()
-    shaped = logits if seen is None else penalise(logits, seen, sampling.repetition_penalty)
-    shaped = shaped if change is None else change(shaped)
+    processed = logits
+    if seen is not None:
+        processed = penalise(processed, seen, sampling.repetition_penalty)
+    if change is not None:
+        processed = change(processed)
     if sampling.temperature == 0:
-        tokens = shaped.argmax(1)
+        tokens = processed.argmax(1)
         return tokens, _logp(logits, tokens), torch.zeros_like(logits[:, 0])
     if sampling.temperature != 1:
-        shaped = shaped / sampling.temperature
+        processed = processed / sampling.temperature
     if sampling.truncates:
-        tokens, drawn = _from_candidates(shaped, uniform, sampling)
-        return tokens, _logp(logits, tokens), drawn
-    top = shaped.amax(1, keepdim=True)
-    tokens, total = _inverse_cdf((shaped - top).exp_(), uniform)
-    drawn = (shaped.gather(1, tokens.unsqueeze(1)) - top).squeeze(1) - total.log().float().to(logits.device)
-    return tokens, drawn if shaped is logits else _logp(logits, tokens), drawn
+        tokens, sampling_logp = _from_candidates(processed, uniform, sampling)
+        return tokens, _logp(logits, tokens), sampling_logp
+    max_logit = processed.amax(1, keepdim=True)
+    tokens, total = _inverse_cdf((processed - max_logit).exp_(), uniform)
+    shifted_logit = (processed.gather(1, tokens.unsqueeze(1)) - max_logit).squeeze(1)
+    sampling_logp = shifted_logit - total.log().float().to(logits.device)
+    if processed is logits:
+        return tokens, sampling_logp, sampling_logp
+    return tokens, _logp(logits, tokens), sampling_logp
 
 
 def _logp(logits: Tensor, tokens: Tensor) -> Tensor:
-    """[B] log-probabilities of tokens [B]."""
+    """Return the [B] log-probabilities of `tokens` [B] under `logits` [B, V]."""
     return logits.gather(1, tokens.unsqueeze(1)).squeeze(1) - logits.logsumexp(1)
 
 
 def _inverse_cdf(weights: Tensor, uniform: Tensor) -> tuple[Tensor, Tensor]:
-    """[B] index where the cumulative sum of weights [B, V] exceeds `uniform` times their total, and that total (float64).
+    """Return the [B] indices where the cumulative sum of `weights` [B, V] exceeds `uniform` * total, and the totals.
 
-    First the block is found, then the place in it: a cumulative sum over the whole vocabulary would take several times as long.
-    What needs float64 is computed where `uniform` is, and the total stays there.
+    The search finds the block first, then the offset in it: a cumulative sum over the whole vocabulary would take
+    several times as long. Float64 steps run on the device of `uniform`, and the float64 totals stay there.
     """
-    near, exact = weights.device, uniform.device
+    device = weights.device
+    float64_device = uniform.device
     if weights.shape[1] % BLOCK:
         weights = F.pad(weights, (0, BLOCK - weights.shape[1] % BLOCK))
     blocks = weights.unflatten(1, (-1, BLOCK))
-    ends = blocks.sum(2).to(exact).double().cumsum(1)
+    ends = blocks.sum(2).to(float64_device).double().cumsum(1)
     total = ends[:, -1]
     target = (uniform * total).unsqueeze(1)
     block = torch.searchsorted(ends, target, right=True).clamp(max=ends.shape[1] - 1)
-    before = torch.where(block > 0, ends.gather(1, (block - 1).clamp(min=0)), 0.0)
-    inside = blocks[torch.arange(len(blocks), device=near), block.squeeze(1).to(near)].to(exact)
-    at = torch.searchsorted(inside.double().cumsum(1), target - before, right=True)
-    last = (
-        BLOCK - 1 - inside.gt(0).flip(1).int().argmax(1, keepdim=True)
-    )  # rounding must not step past the last token with a probability
-    return (block * BLOCK + torch.minimum(at, last)).squeeze(1).to(near), total
+    mass_before = torch.where(block > 0, ends.gather(1, (block - 1).clamp(min=0)), 0.0)
+    block_weights = blocks[torch.arange(len(blocks), device=device), block.squeeze(1).to(device)].to(float64_device)
+    offset = torch.searchsorted(block_weights.double().cumsum(1), target - mass_before, right=True)
+    # Rounding must not step past the last token with nonzero probability.
+    last_nonzero = BLOCK - 1 - block_weights.gt(0).flip(1).int().argmax(1, keepdim=True)
+    return (block * BLOCK + torch.minimum(offset, last_nonzero)).squeeze(1).to(device), total
 
 
-def _from_candidates(shaped: Tensor, uniform: Tensor, sampling: Sampling) -> tuple[Tensor, Tensor]:
-    """[B] tokens and their log-probability under the truncated distribution of [B, V] logits (temperature already applied)."""
-    width = shaped.shape[1]
-    count = min(sampling.top_k or CANDIDATES, width)
-    values, tokens = shaped.topk(count, dim=1)
+def _from_candidates(logits: Tensor, uniform: Tensor, sampling: Sampling) -> tuple[Tensor, Tensor]:
+    """Sample from temperature-scaled `logits` [B, V] with top-k, top-p and min-p.
+
+    Returns the [B] tokens and their log-probabilities under the truncated distribution.
+    """
+    vocab_size = logits.shape[1]
+    count = min(sampling.top_k or CANDIDATES, vocab_size)
+    values, tokens = logits.topk(count, dim=1)
     if not sampling.top_k:
-        mass = (values - shaped.logsumexp(1, keepdim=True)).exp_().sum(1)
-        least = values[:, -1] - values[:, 0]
-        held = (mass >= sampling.top_p) if sampling.top_p < 1 else (least < np.log(max(sampling.min_p, 1e-30)))
-        if count < width and not bool(held.all()):
-            values, tokens = shaped.sort(1, descending=True)
-        total = shaped.logsumexp(1, keepdim=True)
+        mass = (values - logits.logsumexp(1, keepdim=True)).exp_().sum(1)
+        lowest_log_ratio = values[:, -1] - values[:, 0]
+        if sampling.top_p < 1:
+            covered = mass >= sampling.top_p
+        else:
+            covered = lowest_log_ratio < np.log(max(sampling.min_p, 1e-30))
+        if count < vocab_size and not bool(covered.all()):
+            values, tokens = logits.sort(1, descending=True)
+        log_total = logits.logsumexp(1, keepdim=True)
     else:
-        total = values.logsumexp(1, keepdim=True)
-    share = (values - total).exp_()
-    kept = torch.ones_like(share, dtype=torch.bool)
+        log_total = values.logsumexp(1, keepdim=True)
+    probs = (values - log_total).exp_()
+    kept = torch.ones_like(probs, dtype=torch.bool)
     if sampling.top_p < 1:
-        exact = share.to(uniform.device)
-        kept = (exact.double().cumsum(1) - exact < sampling.top_p).to(
-            share.device
-        )  # the last one kept is the token that reaches top_p
+        moved = probs.to(uniform.device)
+        # The last token kept is the one that reaches top_p.
+        kept = (moved.double().cumsum(1) - moved < sampling.top_p).to(probs.device)
     if sampling.min_p > 0:
-        nucleus = share * kept
+        nucleus = probs * kept
         kept &= nucleus >= sampling.min_p * nucleus.amax(1, keepdim=True)
     kept[:, 0] = True
-    share = share * kept
-    at, mass = _inverse_cdf(share, uniform)
-    at = at.unsqueeze(1)
-    drawn = share.gather(1, at).squeeze(1).log().to(mass.device) - mass.log()
-    return tokens.gather(1, at).squeeze(1), drawn.to(shaped.dtype).to(shaped.device)
+    probs = probs * kept
+    index, mass = _inverse_cdf(probs, uniform)
+    index = index.unsqueeze(1)
+    sampling_logp = probs.gather(1, index).squeeze(1).log().to(mass.device) - mass.log()
+    return tokens.gather(1, index).squeeze(1), sampling_logp.to(logits.dtype).to(logits.device)

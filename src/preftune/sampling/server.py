@@ -1,4 +1,4 @@
-"""A vLLM server as a process: started, watched and ended."""
+"""Start, monitor and stop `vllm serve` as a subprocess."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CONSEQUENCES = (
     "validation error for",
     "failed to be inspected",
 )
-"""Words of errors that follow from another one."""
+"""Substrings of errors that are only a consequence of another error."""
 UNSET = (
     "LD_PRELOAD",
     "PYTHONHOME",
@@ -43,21 +43,23 @@ UNSET = (
     "MASTER_ADDR",
     "MASTER_PORT",
 )
-"""What of our environment is not another Python's."""
+"""Environment variables that the server must not inherit, as it may run in another Python installation."""
 ON_CPU = ("--enforce-eager", "--no-enable-chunked-prefill")
-"""Arguments on a CPU. Compiling takes minutes there, and vLLM 0.32 dies when a prompt with a seed is read in parts."""
+"""Arguments on a CPU: compilation takes minutes there, and vLLM 0.32 crashes on chunked prefill with a seed."""
 
 WITHIN_GPU = ("--weight-transfer-config", '{"backend": "ipc"}')
 
 
 class Child:
-    """`vllm serve` as a child process. It answers on a Unix socket in a private folder, which also holds its log.
+    """`vllm serve` as a child process. It listens on a Unix socket in a private folder, which also holds its log.
 
-    With `address`, http://host:port of this machine, it answers there, for other machines.
+    With `address` (http://host:port of this machine) it listens there instead, so that other machines can reach it.
     """
 
     def __init__(self, config: VllmConfig, dtype: str, cache_bytes: int, address: str = "") -> None:
-        self.config, self.dtype, self.cache_bytes = config, dtype, cache_bytes
+        self.config = config
+        self.dtype = dtype
+        self.cache_bytes = cache_bytes
         self.python = config.python or sys.executable
         folder = tempfile.mkdtemp(prefix="preftune-vllm-")
         if len(folder) > 80:  # a socket's path has 107 characters at most
@@ -73,54 +75,24 @@ class Child:
         self._process: subprocess.Popen[bytes] | None = None
 
     def require(self) -> None:
-        """Raises UserError where the Python that should run it has no vLLM."""
+        """Raise UserError if vLLM is not installed in the server's Python."""
         code = "import importlib.util, sys; sys.exit(importlib.util.find_spec('vllm') is None)"
         try:
-            installed = (
-                subprocess.run(
-                    [self.python, "-c", code], capture_output=True, timeout=300, env=self._environment()
-                ).returncode
-                == 0
-            )
+            check = subprocess.run([self.python, "-c", code], capture_output=True, timeout=300, env=self._environment())
         except (OSError, subprocess.TimeoutExpired) as error:
             raise UserError(t("this Python does not start: {error}", error), where="vllm.python") from None
-        if not installed:
-            fix = "Run `pip install 'preftune[vllm]'`, or install it in an environment of its own and set vllm.python to that Python."
+        if check.returncode != 0:
+            fix = (
+                "Run `pip install 'preftune[vllm]'`, "
+                "or install it in an environment of its own and set vllm.python to that Python."
+            )
             raise UserError(t("{python} has no vLLM", self.python), where="vllm.python", fix=fix)
 
     def start(self, model: str) -> None:
-        """Start to serve `model`; when this returns the server is not yet up."""
+        """Launch the server for `model`, without waiting for it to come up."""
         self.stop()
         self._socket.unlink(missing_ok=True)
-        parts = urlsplit(self.address)
-        place = (
-            ["--host", str(parts.hostname), "--port", str(parts.port)] if parts.port else ["--uds", str(self._socket)]
-        )
-        command = [
-            self.python,
-            "-m",
-            "vllm.entrypoints.cli.main",
-            "serve",
-            model,
-            "--api-server-count",
-            "1",
-            *place,
-            "--dtype",
-            self.dtype,
-            "--served-model-name",
-            "policy",
-            "--load-format",
-            "safetensors",
-            "--generation-config",
-            "vllm",
-            "--logprobs-mode",
-            "processed_logprobs",
-            "--worker-extension-cls",
-            "preftune_worker.Reload",
-            *(() if torch.cuda.is_available() else ON_CPU),
-            *(WITHIN_GPU if self.config.weights == "ipc" else ()),
-            *self.config.arguments,
-        ]
+        command = self._build_command(model)
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, launch.__file__, str(self.folder), *command],
@@ -131,70 +103,88 @@ class Child:
                 start_new_session=True,
             )
 
+    def _build_command(self, model: str) -> list[str]:
+        command = [self.python, "-m", "vllm.entrypoints.cli.main", "serve", model, "--api-server-count", "1"]
+        url = urlsplit(self.address)
+        if url.port:
+            command += ["--host", str(url.hostname), "--port", str(url.port)]
+        else:
+            command += ["--uds", str(self._socket)]
+        command += ["--dtype", self.dtype, "--served-model-name", "policy", "--load-format", "safetensors"]
+        command += ["--generation-config", "vllm", "--logprobs-mode", "processed_logprobs"]
+        command += ["--worker-extension-cls", "preftune_worker.Reload"]
+        if not torch.cuda.is_available():
+            command += ON_CPU
+        if self.config.weights == "ipc":
+            command += WITHIN_GPU
+        return [*command, *self.config.arguments]
+
     @property
     def alive(self) -> bool:
-        """Whether the process runs."""
+        """Whether the process is running."""
         return self._process is not None and self._process.poll() is None
 
     def stop(self) -> None:
-        """End the server and all that it started."""
+        """Stop the server and all its subprocesses."""
         if self._process is None:
             return
         assert self._process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # it has ended already
+        with contextlib.suppress(BrokenPipeError):  # it has already exited
             self._process.stdin.write(launch.KEEP)
             self._process.stdin.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(launch.GRACE + 5)
-        self._end_group()
+        self._kill_process_group()
         self._process.wait()
         self._process = None
 
     def kill(self) -> None:
-        """End a server that hangs, at once; `alive` is then False."""
+        """Kill a hung server immediately; `alive` is False afterwards."""
         if self._process is not None:
-            self._end_group()
+            self._kill_process_group()
             self._process.wait()
 
     def close(self) -> None:
-        """Stop, and remove the folder."""
+        """Stop the server and remove its folder."""
         self.stop()
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def last_words(self) -> str:
-        """Why the server ended, as far as its log tells."""
+        """Return the log line that best explains why the server exited."""
         text = re.sub(r"\x1b\[[\d;]*m", "", self.log.read_text(errors="replace")) if self.log.exists() else ""
         lines = [re.sub(r"^\([^)]*\)\s*", "", line).strip() for line in text.splitlines()]
         lines = [re.sub(r"^(ERROR|INFO|WARNING) \S+ \S+ \[[^\]]*\]\s*", "", line) for line in lines if line]
-        reason = re.compile(
+        error_pattern = re.compile(
             r"[\w.]*(Error|Exception)\b.*: \S|Value error, |.*No module named|.*error: |.* died unexpectedly"
         )
-        reasons = [line for line in lines if reason.match(line)]
-        first = [line for line in reasons if not any(words in line for words in CONSEQUENCES)]
-        return ((first or reasons or lines or ["it said nothing"])[-1])[:300]
+        errors = [line for line in lines if error_pattern.match(line)]
+        root_causes = [line for line in errors if not _is_consequence(line)]
+        candidates = root_causes or errors or lines or ["it said nothing"]
+        return candidates[-1][:300]
 
-    def _end_group(self) -> None:
+    def _kill_process_group(self) -> None:
         assert self._process is not None
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
     def _environment(self) -> dict[str, str]:
-        kept = {
+        env = {
             name: value
             for name, value in os.environ.items()
             if name not in UNSET and not name.startswith("TORCHELASTIC_")
         }
-        quiet = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "VLLM_DO_NOT_TRACK": "1", "VLLM_SERVER_DEV_MODE": "1"}
-        space = (
-            {}
-            if "VLLM_CPU_KVCACHE_SPACE" in kept
-            else {"VLLM_CPU_KVCACHE_SPACE": str(max(1, round(self.cache_bytes / 2**30)))}
-        )
-        return {**kept, **quiet, **space, "PYTHONPATH": str(self.modules)}
+        env |= {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "VLLM_DO_NOT_TRACK": "1", "VLLM_SERVER_DEV_MODE": "1"}
+        env.setdefault("VLLM_CPU_KVCACHE_SPACE", str(max(1, round(self.cache_bytes / 2**30))))
+        env["PYTHONPATH"] = str(self.modules)
+        return env
+
+
+def _is_consequence(error_line: str) -> bool:
+    return any(marker in error_line for marker in CONSEQUENCES)
 
 
 def wait_until(ready: Callable[[], bool], seconds: float, leaving: threading.Event, *, every: float = 0.1) -> bool:
-    """Whether it came to be ready in this time; no longer waited for when `leaving` is set."""
+    """Poll `ready` until it returns True. Returns False after `seconds`, or as soon as `leaving` is set."""
     deadline = time.monotonic() + seconds
     while not ready():
         if leaving.wait(every) or time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""A vLLM server that can be relied on: waited for, started again when it dies, and asked until an answer comes that fits its question."""
+"""Fault-tolerant client for one vLLM server: health checks, restarts, validated retries, sleep mode and weight sync."""
 
 from __future__ import annotations
 
@@ -19,86 +19,95 @@ from preftune.sampling.server import Child, wait_until
 from preftune.sampling.transfer import Transfer, WithinGpu
 
 ATTEMPTS = 6
-"""How often one response is asked for."""
+"""Maximum number of attempts per request."""
 DEATHS = 3
-"""How often a server may die with no response in between."""
+"""Maximum number of server crashes without a response in between."""
 TRANSIENT = frozenset({408, 409, 425, 429})
-"""Statuses below 500 after which the same question may be answered."""
+"""HTTP statuses below 500 after which a retry may succeed."""
 RESETS = 9
-"""How often a server is asked to empty its cache, within 13 seconds."""
+"""Maximum number of attempts to reset the prefix cache; they span 13 seconds."""
 KEPT = t("The responses so far are kept: run the same command again to continue.")
 
 
 class Service:
-    """Serves `model`, a plain Hugging Face folder or a Hub id, in products of `dtype` ("bfloat16", "float32").
+    """Serves `model`, a plain Hugging Face folder or a Hub id, with compute type `dtype` ("bfloat16", "float32").
 
-    With a `url` the server runs already, else `start` starts one and `close` ends it. All else waits until it answers; `say` reports
-    when it is started again. May be used by many threads.
+    With a `url` the server is external; otherwise `start` launches one and `close` stops it. All other methods wait
+    until it responds. Restarts are reported through `say`. Thread-safe.
     """
 
     def __init__(
         self, config: VllmConfig, url: str | None, model: str, dtype: str, cache_bytes: int, say: Callable[[str], None]
     ) -> None:
-        self.config, self.model, self.say = config, model, say
+        self.config = config
+        self.model = model
+        self.say = say
         self.child = None if url else Child(config, dtype, cache_bytes)
         self.caller = Caller(url.rstrip("/") if url else self.child.address)  # type: ignore[union-attr]
         self.where = url or "rollout.vllm"
         self.window = 0
-        """Tokens of prompt and response together."""
+        """Context window in tokens (prompt plus response)."""
         self.name = ""
-        """What the server calls the model; empty until it has answered."""
+        """The served model's name; empty until the server has responded."""
         self.processed = False
-        """Whether it tells log-probabilities of the distribution that it draws from, not of the model's own."""
+        """Whether the server reports log-probabilities of the sampling distribution instead of the raw model's."""
         self.reloads = True
-        """Whether it takes new weights while it runs; else it is started again for them."""
+        """Whether the server can reload weights while running; otherwise it is restarted with them."""
         self.write: Callable[[], str] | None = None
-        """Writes weights that came without files to a folder, for a server that has to be started again."""
-        self._sleeping = self._replaced = False
+        """Saves weights that were sent from GPU memory to a folder, in case the server has to be restarted."""
+        self._sleeping = False
+        self._weights_replaced = False
         self._transfer: Transfer | None = None
-        self._deaths = self._starts = 0
-        self._mending = threading.Lock()
+        self._crashes = 0
+        self._starts = 0
+        self._recovery_lock = threading.Lock()
 
-    # --- its life ---------------------------------------------------------------------------------------------------------------
+    # --- lifecycle ---
 
     def start(self) -> None:
-        """Start the server, where it does not run already. Raises UserError where there is no vLLM to start."""
+        """Start the server unless it is external. Raises UserError if vLLM is not installed."""
         if self.child is not None:
             self.child.require()
             self._launch()
 
     def close(self) -> None:
-        """End a server that was started here."""
+        """Stop the server unless it is external."""
         if self.child is not None:
             self.child.close()
 
     def ready(self, should_stop: Callable[[], bool] = lambda: False) -> bool:
-        """Wait until the server answers; False where `should_stop` says so before. Raises UserError where it does not come up."""
+        """Wait until the server responds. Returns False if stopped first; raises UserError if it does not come up."""
         if self.name:
             return True
-        self._await(threading.Event(), should_stop)
+        self._wait_until_healthy(threading.Event(), should_stop)
         if should_stop():
             return False
-        self._look()
+        self._read_server_info()
         return True
 
     def _launch(self) -> None:
         assert self.child is not None
         self._starts += 1
-        self._sleeping, self._transfer = False, None
+        self._sleeping = False
+        self._transfer = None
         self.child.start(self.model)
 
-    def _await(self, leaving: threading.Event, should_stop: Callable[[], bool] = lambda: False) -> None:
-        """Wait until the server answers; one of ours that is dead is started again. Raises UserError when that has failed too often."""
-        with self._mending:
-            ended = lambda: self.child is not None and not self.child.alive
-            if self.caller.healthy(leaving) and not ended():
+    def _has_exited(self) -> bool:
+        return self.child is not None and not self.child.alive
+
+    def _wait_until_healthy(self, leaving: threading.Event, should_stop: Callable[[], bool] = lambda: False) -> None:
+        """Wait until the server responds, restarting a dead child process. Raises UserError after too many failures."""
+
+        def done_waiting() -> bool:
+            return self._has_exited() or should_stop() or self.caller.healthy(leaving)
+
+        with self._recovery_lock:
+            if self.caller.healthy(leaving) and not self._has_exited():
                 return
             while not (leaving.is_set() or should_stop()):
-                if ended():
-                    self._revive(leaving)
-                if not wait_until(
-                    lambda: ended() or should_stop() or self.caller.healthy(leaving), self.config.patience, leaving
-                ):
+                if self._has_exited():
+                    self._restart_after_crash(leaving)
+                if not wait_until(done_waiting, self.config.patience, leaving):
                     if leaving.is_set():
                         return
                     raise UserError(
@@ -106,41 +115,42 @@ class Service:
                         where=self.where,
                         fix=KEPT,
                     )
-                if not ended():
+                if not self._has_exited():
                     break
-            if self.child is None and self._replaced:  # it runs again, with the weights that it was first started with
+            if self.child is None and self._weights_replaced:  # an external server comes back with its initial weights
                 self._require_files()
                 self._reload(self.model)
 
     def _require_files(self) -> None:
-        """Have the weights in files for a server that starts again. Raise UserError if it cannot read those that it had."""
-        if self._replaced and self.write is not None:
+        """Make sure that the current weights are on disk for a restart. Raises UserError if they cannot be."""
+        if self._weights_replaced and self.write is not None:
             self.model = self.write()
-        elif self._replaced and self.config.weights in ("nccl", "ipc"):
+        elif self._weights_replaced and self.config.weights in ("nccl", "ipc"):
             raise UserError("the vLLM server was away and has lost the policy's weights", where=self.where, fix=KEPT)
 
-    def _revive(self, leaving: threading.Event) -> None:
+    def _restart_after_crash(self, leaving: threading.Event) -> None:
         assert self.child is not None
         self._require_files()
         reason = self.child.last_words()
-        self._deaths += 1
-        if self._deaths > DEATHS or not self.name:  # one that never ran would not run the next time
+        self._crashes += 1
+        if self._crashes > DEATHS or not self.name:  # a server that never came up would fail again
             raise UserError(t("the vLLM server ended: {reason}", reason), where=self.where, fix=KEPT)
         self.say(t("the vLLM server ended ({reason}); it is started again", reason))
-        if not leaving.wait(2.0 ** (self._deaths - 1)):
+        if not leaving.wait(2.0 ** (self._crashes - 1)):
             self._launch()
 
-    def _end_hung(self, starts: int) -> None:
-        """End a server of ours that hangs, unless it has been started again since."""
-        with self._mending:
+    def _kill_if_not_restarted(self, starts: int) -> None:
+        """Kill a hung child process, unless it has been restarted since launch number `starts`."""
+        with self._recovery_lock:
             if self.child is not None and starts == self._starts:
                 self.child.kill()
 
-    def _look(self) -> None:
-        """The served model's name and window, and what its log-probabilities mean."""
+    def _read_server_info(self) -> None:
+        """Query the served model's name and context window, and which kind of log-probabilities it reports."""
         try:
             status, answer = self.caller.ask("/v1/models", timeout=60)
-            name, self.window = str(answer["data"][0]["id"]), int(answer["data"][0]["max_model_len"])
+            name = str(answer["data"][0]["id"])
+            self.window = int(answer["data"][0]["max_model_len"])
         except Unreached as error:
             raise UserError(t("the vLLM server does not answer: {error}", error), where=self.where) from None
         except (KeyError, IndexError, TypeError, ValueError):
@@ -153,18 +163,18 @@ class Service:
         self.processed = abs(choice["logprobs"]["token_logprobs"][0]) < 1e-6
         self.name = name
 
-    # --- questions --------------------------------------------------------------------------------------------------------------
+    # --- requests ---
 
     def complete(
         self, question: dict[str, Any], leaving: threading.Event | None = None, stop_ids: Iterable[int] = ()
     ) -> dict[str, Any] | None:
-        """The one choice of a completion, asked for until it comes; None where `leaving` is set first.
+        """Request a completion, with retries, and return its single choice; None if `leaving` is set first.
 
-        `question` has a `prompt` of token ids; one with images also its `messages`, which the server reads. A choice has `token_ids` and as
-        many finite `logprobs.token_logprobs`, and its `finish_reason` is stop or length. Raises UserError where asking again is of no use,
-        or has been done often enough.
+        `question` has a `prompt` of token ids, and with images also the `messages` for the server to render. The choice
+        has `token_ids`, equally many finite `logprobs.token_logprobs`, and a `finish_reason` of stop or length. Raises
+        UserError if retrying cannot help or the attempts are used up.
         """
-        always = {
+        defaults = {
             "model": self.name,
             "n": 1,
             "logprobs": 0,
@@ -172,30 +182,32 @@ class Service:
             "add_special_tokens": False,
             "ignore_eos": True,
         }
-        always |= {"presence_penalty": 0.0, "frequency_penalty": 0.0}  # a model's own generation config may set others
-        body = {**always, "stop_token_ids": sorted(stop_ids), "stream": False, **question}
+        defaults |= {"presence_penalty": 0.0, "frequency_penalty": 0.0}  # override the model's generation config
+        body = {**defaults, "stop_token_ids": sorted(stop_ids), "stream": False, **question}
         leaving = leaving or threading.Event()
-        reason, slow = "", 0
+        reason = ""
+        timeouts = 0
         for attempt in range(ATTEMPTS):
             if leaving.wait(0.25 * 2**attempt if attempt else 0):
                 return None
             starts = self._starts
             try:
-                choice = self._ask(body, leaving)
-                self._deaths = 0
+                choice = self._request_completion(body, leaving)
+                self._crashes = 0
                 return choice
             except Unreached as error:
                 if leaving.is_set():
                     return None
-                reason, slow = str(error), slow + isinstance(error, Slow)
-                if slow == 2:
-                    fix = t("Raise vllm.timeout, or lower vllm.parallel. {kept}", KEPT)
-                    raise UserError(
-                        t("the vLLM server gave, twice, {reason}", reason), where="vllm.timeout", fix=fix
-                    ) from None
+                reason = str(error)
                 if isinstance(error, Slow):
-                    self._end_hung(starts)
-                self._await(leaving)
+                    timeouts += 1
+                    if timeouts == 2:
+                        fix = t("Raise vllm.timeout, or lower vllm.parallel. {kept}", KEPT)
+                        raise UserError(
+                            t("the vLLM server gave, twice, {reason}", reason), where="vllm.timeout", fix=fix
+                        ) from None
+                    self._kill_if_not_restarted(starts)
+                self._wait_until_healthy(leaving)
         raise UserError(
             t("the vLLM server gave no response in {attempts} tries: {reason}", ATTEMPTS, reason),
             where=self.where,
@@ -205,41 +217,40 @@ class Service:
     def score(
         self, prompt: Sequence[int], response: Sequence[int], leaving: threading.Event | None = None
     ) -> np.ndarray | None:
-        """[T] log-probability at temperature 1 of each token of a response, read by the server; None only where `leaving` is set."""
-        read = self.top(prompt, response, 0, leaving)
-        return None if read is None else read[0]
+        """Return a response's [T] token log-probabilities at temperature 1; None only if `leaving` is set."""
+        result = self.top(prompt, response, 0, leaving)
+        return None if result is None else result[0]
 
     def top(
         self, prompt: Sequence[int], response: Sequence[int], k: int, leaving: threading.Event | None = None
     ) -> tuple[np.ndarray, ...] | None:
-        """What `score` gives; with `k` also the [T, k] ids of the likeliest tokens in each place, and their log-probabilities."""
+        """Return the result of `score` and, if `k` > 0, the [T, k] top token ids and their log-probabilities."""
         question = {"prompt": [*prompt, *response], "max_tokens": 1, "temperature": 0.0, "prompt_logprobs": k}
         choice = self.complete(question, leaving)
         if choice is None:
             return None
         try:
-            by_token = [
-                {int(token): one["logprob"] for token, one in place.items()}
-                for place in choice["prompt_logprobs"][len(prompt) :]
-            ]
-            logps = np.array([told[token] for told, token in zip(by_token, response, strict=True)], dtype=float)
-            likeliest = [sorted(told.items(), key=lambda pair: (-pair[1], pair[0]))[:k] for told in by_token]
-            top = np.array(likeliest, dtype=float).reshape(len(logps), k, 2)
+            by_position = [_parse_logprobs(entries) for entries in choice["prompt_logprobs"][len(prompt) :]]
+            logps = np.array([table[token] for table, token in zip(by_position, response, strict=True)], dtype=float)
+            ranked = [sorted(table.items(), key=lambda pair: (-pair[1], pair[0]))[:k] for table in by_position]
+            top = np.array(ranked, dtype=float).reshape(len(logps), k, 2)
         except (AttributeError, KeyError, TypeError, ValueError):
             raise UserError("the server gives no log-probabilities of a prompt's tokens", where=self.where) from None
         if not (np.isfinite(logps).all() and np.isfinite(top).all()):
             raise UserError("the server gives log-probabilities that are no finite numbers", where=self.where)
-        return (logps, top[..., 0].astype(np.int64), top[..., 1]) if k else (logps,)
+        if not k:
+            return (logps,)
+        return logps, top[..., 0].astype(np.int64), top[..., 1]
 
     def tokens_of(self, text: str | Sequence[Mapping[str, str]]) -> list[int]:
-        """The tokens of a text without those that begin one, or of messages. Raises UserError where the server does not tell them."""
-        asked: dict[str, Any] = (
-            {"prompt": text} if isinstance(text, str) else {"messages": text, "add_generation_prompt": False}
-        )
+        """Tokenise a text (without special tokens) or messages on the server. Raises UserError if that fails."""
+        body: dict[str, Any] = {"model": self.name, "add_special_tokens": False}
+        if isinstance(text, str):
+            body["prompt"] = text
+        else:
+            body |= {"messages": text, "add_generation_prompt": False}
         try:
-            status, answer = self.caller.ask(
-                "/tokenize", {"model": self.name, "add_special_tokens": False, **asked}, timeout=60
-            )
+            status, answer = self.caller.ask("/tokenize", body, timeout=60)
             return [int(token) for token in answer["tokens"]]
         except Unreached as error:
             raise UserError(t("the vLLM server does not answer: {error}", error), where=self.where) from None
@@ -248,16 +259,16 @@ class Service:
                 t("the server does not tell its tokens: status {status} to /tokenize", status), where=self.where
             ) from None
 
-    def _ask(self, body: dict[str, Any], leaving: threading.Event) -> dict[str, Any]:
-        """One try. Raises Unreached where it is worth asking again, UserError where it is not."""
+    def _request_completion(self, body: dict[str, Any], leaving: threading.Event) -> dict[str, Any]:
+        """Make one attempt and validate the reply. Raises Unreached if a retry may help, otherwise UserError."""
         chat = "messages" in body
-        asked = (
-            {name: value for name, value in body.items() if name != "prompt"} | {"logprobs": True, "top_logprobs": 0}
-            if chat
-            else body
-        )
-        path = "/v1/chat/completions" if chat else "/v1/completions"
-        status, answer = self.caller.ask(path, asked, timeout=self.config.timeout, leaving=leaving)
+        path = "/v1/completions"
+        request = body
+        if chat:
+            path = "/v1/chat/completions"
+            request = {name: value for name, value in body.items() if name != "prompt"}
+            request |= {"logprobs": True, "top_logprobs": 0}
+        status, answer = self.caller.ask(path, request, timeout=self.config.timeout, leaving=leaving)
         if status >= 500 or status in TRANSIENT:
             raise Unreached(t("status {status}: {answer}", status, message(answer)))
         if status != 200:
@@ -266,16 +277,15 @@ class Service:
             )
         try:
             (choice,) = answer["choices"]
-            if chat:  # as the other answers are
-                told = [token["logprob"] for token in choice["logprobs"]["content"]]
-                choice |= {"logprobs": {"token_logprobs": told}, "prompt_token_ids": answer["prompt_token_ids"]}
-            ids, logps, finish = (
-                choice["token_ids"],
-                np.array(choice["logprobs"]["token_logprobs"], float),
-                choice["finish_reason"],
-            )
-            read = list(choice["prompt_token_ids"])
-            sound = (
+            if chat:  # convert to the format of /v1/completions
+                token_logprobs = [token["logprob"] for token in choice["logprobs"]["content"]]
+                choice["logprobs"] = {"token_logprobs": token_logprobs}
+                choice["prompt_token_ids"] = answer["prompt_token_ids"]
+            ids = choice["token_ids"]
+            logps = np.array(choice["logprobs"]["token_logprobs"], float)
+            finish = choice["finish_reason"]
+            served_prompt = list(choice["prompt_token_ids"])
+            consistent = (
                 len(ids) == len(logps)
                 and 0 < len(ids) <= body["max_tokens"]
                 and all(isinstance(token, int) for token in ids)
@@ -285,35 +295,35 @@ class Service:
             raise UserError(what, where=self.where) from None
         if finish not in ("stop", "length"):
             raise Unreached(t("the response ended by {finish}", finish))
-        if not (sound and np.isfinite(logps).all()):
+        if not (consistent and np.isfinite(logps).all()):
             what = "a response's token ids and log-probabilities do not fit each other or what was asked for"
             raise UserError(what, where=self.where)
-        if read != body["prompt"]:
+        if served_prompt != body["prompt"]:
             fix = "It must serve the model with its own chat template and processor." if chat else ""
             raise UserError("the server read another prompt than it was given", where=self.where, fix=fix)
         return choice
 
-    # --- memory of a GPU that others use too ------------------------------------------------------------------------------------
+    # --- sleep mode, for a GPU shared with the trainer ---
 
     def sleep(self) -> None:
-        """Free the GPU's memory until `wake`, after which new weights must come. Nothing may be under way."""
+        """Release GPU memory until `wake`, after which weights must be sent again. No request may be in flight."""
         if not self._sleeping:
-            self._change("/sleep?level=2")
+            self._post_sleep_request("/sleep?level=2")
             self._sleeping = True
 
     def wake(self) -> None:
-        """Take the memory back, if the server sleeps."""
+        """Reclaim the GPU memory if the server is asleep."""
         if not self._sleeping:
             return
         if torch.cuda.is_available():
-            torch.cuda.empty_cache()  # what training has freed
-        self._await(threading.Event())
-        if self._sleeping:  # one that had to be started again is awake
-            self._change("/wake_up")
+            torch.cuda.empty_cache()  # release the memory that training has freed
+        self._wait_until_healthy(threading.Event())
+        if self._sleeping:  # a restarted server is already awake
+            self._post_sleep_request("/wake_up")
             self._sleeping = False
 
-    def _change(self, path: str) -> None:
-        """Ask for sleep or for its end. Raises UserError where the server refuses."""
+    def _post_sleep_request(self, path: str) -> None:
+        """Call the sleep or wake-up endpoint. Raises UserError if the server refuses."""
         try:
             status, answer = self.caller.ask(path, {}, timeout=self.config.timeout)
             reason = "" if status == 200 else t("status {status}: {answer}", status, message(answer))
@@ -327,13 +337,14 @@ class Service:
                 fix=fix,
             )
 
-    # --- new weights ------------------------------------------------------------------------------------------------------------
+    # --- weight sync ---
 
     def serve(self, model: str) -> None:
-        """Read the weights in another folder, and forget what was computed with the old ones. Nothing may be under way."""
+        """Load the weights in the folder `model` and reset the caches. No request may be in flight."""
         self.ready()
         reason = self._reload(model) if self.reloads else ""
-        self.model, self._replaced = model, True
+        self.model = model
+        self._weights_replaced = True
         if self.reloads and not reason:
             return
         if self.child is None:
@@ -348,26 +359,27 @@ class Service:
                 )
             )
         self._launch()
-        self._await(threading.Event())
+        self._wait_until_healthy(threading.Event())
 
     def receive(self, parts: Iterable[Mapping[str, Tensor]], dtype: torch.dtype) -> None:
-        """Take these weights, which have the names of a Hugging Face folder, from GPU to GPU or within one. Nothing may be under way."""
+        """Send weights with Hugging Face names over NCCL or CUDA IPC. No request may be in flight."""
         self.ready()
-        kind = WithinGpu if self.config.weights == "ipc" else Transfer
-        self._transfer = self._transfer or kind(self.caller, self.where, self.config.timeout)
+        transfer_class = WithinGpu if self.config.weights == "ipc" else Transfer
+        self._transfer = self._transfer or transfer_class(self.caller, self.where, self.config.timeout)
         self._transfer.send(parts, dtype)
-        if reason := self._forget():
+        reason = self._reset_caches()
+        if reason:
             raise UserError(
                 t("the vLLM server keeps what it computed with the old weights ({reason})", reason),
                 where=self.where,
                 fix=KEPT,
             )
-        self._replaced = True
+        self._weights_replaced = True
 
-    def _forget(self) -> str:
-        """Drop what was computed with the old weights, also of images. Returns why that failed; empty where it did not.
+    def _reset_caches(self) -> str:
+        """Reset the prefix cache and the image encoder cache. Returns the reason for a failure, or "" on success.
 
-        For a moment after a response vLLM still uses its part of the cache, and refuses.
+        Retries, because vLLM refuses while it still holds the cache blocks of a response that has just finished.
         """
         reason = ""
         for attempt in range(RESETS):
@@ -385,12 +397,19 @@ class Service:
         return reason
 
     def _reload(self, model: str) -> str:
-        """Why the server did not read other weights while it runs; empty where it did."""
-        question: dict[str, Any] = {"method": "preftune_reload", "kwargs": {"folder": model}}
-        if self.config.urls:  # started by others, without our method in its workers
-            question = {"method": "reload_weights", "kwargs": {"weights_path": model}}
+        """Make the running server load other weights. Returns the reason for a failure, or "" on success."""
+        body: dict[str, Any] = {"method": "preftune_reload", "kwargs": {"folder": model}}
+        if self.config.urls:  # an external server does not have our worker extension
+            body = {"method": "reload_weights", "kwargs": {"weights_path": model}}
         try:
-            status, answer = self.caller.ask("/collective_rpc", question, timeout=self.config.timeout)
+            status, answer = self.caller.ask("/collective_rpc", body, timeout=self.config.timeout)
         except Unreached as error:
             return str(error)
-        return self._forget() if status == 200 else t("status {status}: {answer}", status, message(answer))
+        if status != 200:
+            return t("status {status}: {answer}", status, message(answer))
+        return self._reset_caches()
+
+
+def _parse_logprobs(entries: Mapping[str, Any]) -> dict[int, float]:
+    """Convert one position of vLLM's `prompt_logprobs` to log-probabilities by token id."""
+    return {int(token): entry["logprob"] for token, entry in entries.items()}

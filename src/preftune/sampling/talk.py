@@ -1,8 +1,9 @@
-"""Talk with models: one answer at a time, readable while it is written.
+"""Interactive chat: generate one reply at a time, with token streaming.
 
-`python -m preftune.sampling.talk` does so in a process of its own. Each line of standard input is a question: the name of a `model`, and a
-conversation or a text to continue as `prompt`; without one the model is only loaded. The answer so far is written to standard output, one
-JSON object a line; the last one says how it ended. Whoever no longer waits for an answer writes an empty line. It ends when nobody asks.
+`python -m preftune.sampling.talk` runs this as a worker process. Each line on stdin is a JSON request with the name of
+a `model` and a `prompt` (a conversation, or a text to continue); without a prompt the model is only loaded. The reply
+so far is streamed to stdout, one JSON object per line, and the last object says how it ended. An empty line cancels the
+current reply. The process exits when it has been idle for a while.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from preftune.sampling.sampling import Sampling, stop_text_at
 from preftune.text import whole_letters
 
 IDLE = 300.0
-"""Seconds without a question after which a model is dropped, and after which the process ends."""
+"""Seconds without a request after which a model is unloaded, and after which the process exits."""
 UNLIMITED = 2**20
 """`max_new_tokens` of an answer that may fill the model's context."""
 _SETTINGS = {setting.name for setting in fields(Sampling)}
@@ -40,7 +41,7 @@ _SETTINGS = {setting.name for setting in fields(Sampling)}
 
 @dataclass(frozen=True)
 class TalkAnswer:
-    """What the model said, and whether it had more to say than the limit allows."""
+    """The model's reply. `cut` is True if it was truncated before the model finished."""
 
     text: str
     cut: bool
@@ -60,42 +61,42 @@ def answer(
     number: int = 0,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> TalkAnswer:
-    """The model's answer to a conversation, or how it continues a text. `write` gets it piece by piece while it is sampled.
+    """Generate a reply to a conversation, or the continuation of a text, and stream it to `write` in pieces.
 
-    Answers with other numbers are other draws. A thought that the chat template opens in the prompt is in the answer with its first tag.
+    Each `number` gives an independent sample. If the chat template opens a reasoning block in the prompt, the reply
+    starts with that block's opening tag.
     """
     continues = isinstance(prompt, str)
-    if tools:
-        require_readable_calls(tokenizer.template, tools)
-    encoded = (
-        tokenizer.encode_text(prompt) if isinstance(prompt, str) else tokenizer.encode_prompt(tuple(prompt), tools)
-    )
+    encoded = _encode_prompt(tokenizer, prompt, tools)
     tail = encoded[-PROMPT_END:]
     opening = "" if continues else opened_by(tokenizer.decode(tail, special=True))
-    before = tokenizer.decode(tail)
-    after_prompt = lambda ids: tokenizer.decode([*tail, *ids])[
-        len(before) :
-    ]  # alone, some tokenizers drop the first space
-    decode = after_prompt if continues else tokenizer.decode
-    short = policy.backbone.same_rope_up_to or 0
-    if (
-        sampling.max_new_tokens == UNLIMITED and len(encoded) < short
-    ):  # a longer answer would change how the model reads the prompt
-        sampling = replace(sampling, max_new_tokens=short - len(encoded))
+    tail_text = tokenizer.decode(tail)
+
+    def decode(ids: Sequence[int]) -> str:
+        if not continues:
+            return tokenizer.decode(ids)
+        # Some tokenizers drop a leading space if the continuation is decoded alone.
+        return tokenizer.decode([*tail, *ids])[len(tail_text) :]
+
+    rope_limit = policy.backbone.same_rope_up_to or 0
+    if sampling.max_new_tokens == UNLIMITED and len(encoded) < rope_limit:
+        # A longer reply would switch the RoPE frequencies, and so change how the prompt is encoded.
+        sampling = replace(sampling, max_new_tokens=rope_limit - len(encoded))
     ids: list[int] = []
     written = ""
-    longest = max(map(len, sampling.stop), default=1)
+    longest_stop = max(map(len, sampling.stop), default=1)
 
     def on_token(prompt: int, number: int, token: int) -> None:
         nonlocal written
         ids.append(token)
         text = decode(ids)
-        stop = stop_text_at(text, sampling.stop)
-        end = len(text) - longest + 1 if stop is None else stop  # a stop text may have begun
-        text = text[: max(0, end)].rstrip(
-            "\N{REPLACEMENT CHARACTER} \n"
-        )  # the next token may complete a letter or cut spaces
-        text = text if continues else opening + text.lstrip()
+        end = stop_text_at(text, sampling.stop)
+        if end is None:
+            end = len(text) - longest_stop + 1  # hold back what may be the start of a stop string
+        # The next token may complete a character or remove trailing whitespace.
+        text = text[: max(0, end)].rstrip("\N{REPLACEMENT CHARACTER} \n")
+        if not continues:
+            text = opening + text.lstrip()
         if text.startswith(written):
             write(text[len(written) :])
             written = text
@@ -106,15 +107,28 @@ def answer(
         return TalkAnswer(written, True, len(encoded), len(ids))
     [sample] = samples
     text = whole_letters(decode(sample.ids)[: sample.text_end])
-    text = text if continues else opening + text.strip()
+    if not continues:
+        text = opening + text.strip()
     if text.startswith(written):
         write(text[len(written) :])
     return TalkAnswer(text, sample.finish == "length", len(encoded), len(sample.ids))
 
 
+def _encode_prompt(tokenizer: ChatTokenizer, prompt: Sequence[Message] | str, tools: Tools) -> Sequence[int]:
+    if tools:
+        require_readable_calls(tokenizer.template, tools)
+    if isinstance(prompt, str):
+        return tokenizer.encode_text(prompt)
+    return tokenizer.encode_prompt(tuple(prompt), tools)
+
+
 def open_model(model: str) -> tuple[LanguageModel, ChatTokenizer]:
-    """A model to talk with, and its tokenizer. If its chat template takes no system turn, that becomes the start of the first question."""
-    source, device = locate(model), find_device()
+    """Load a chat model and its tokenizer.
+
+    If the chat template has no system role, the system prompt is prepended to the first user message.
+    """
+    source = locate(model)
+    device = find_device()
     tokenizer = load_tokenizer(source)
     tokenizer.join_system()
     return open_policy(source, compute=compute_dtype("auto", device), device=device), tokenizer
@@ -124,75 +138,93 @@ def open_model(model: str) -> tuple[LanguageModel, ChatTokenizer]:
 class _OpenModel:
     policy: LanguageModel
     tokenizer: ChatTokenizer
-    asked: float
+    last_used: float
 
 
 def main() -> None:
-    """Answer until standard input ends or nobody has asked for a while."""
+    """Serve requests until stdin closes or the idle timeout passes."""
     with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text(
-            "1000"
-        )  # where memory runs out, this process ends and not the one that asks
-    # without a buffer: `select` sees no line that is in one
-    with open(0, "rb", buffering=0, closefd=False) as questions, os.fdopen(os.dup(1), "w", encoding="utf-8") as output:
-        os.dup2(2, 1)  # what a library prints is no answer
+        # If memory runs out, the kernel should kill this process and not its client.
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    # Unbuffered, because `select` cannot see a line that is already in a buffer.
+    with open(0, "rb", buffering=0, closefd=False) as requests, os.fdopen(os.dup(1), "w", encoding="utf-8") as output:
+        os.dup2(2, 1)  # keep library output out of the reply stream
 
-        def say(**content: Any) -> None:
+        def send(**content: Any) -> None:
             output.write(json.dumps(content) + "\n")
             output.flush()
 
         models: dict[str, _OpenModel] = {}
-        while select.select([0], [], [], IDLE)[0] and (line := questions.readline()):
+        while _has_input(IDLE):
+            line = requests.readline()
+            if not line:
+                return
             if not line.strip():
                 continue
-            asked = json.loads(line)
-            to_asker = say if "prompt" in asked else lambda **_: None
+            request = json.loads(line)
+            notify = send if "prompt" in request else _discard
             try:
-                model = _opened(models, asked["model"], to_asker)
-                if "prompt" in asked:
-                    _answer(asked, model, say)
-            except BrokenPipeError:  # nobody waits for the answer any more
+                model = _opened(models, request["model"], notify)
+                if "prompt" in request:
+                    _answer(request, model, send)
+            except BrokenPipeError:  # the client is gone
                 os._exit(0)
+            except UserError as error:
+                notify(error=str(error))
             except Exception as error:
-                known = error if isinstance(error, UserError) else user_error(error)
-                to_asker(error=str(known or f"{type(error).__name__}: {error}"))
-                if not isinstance(error, UserError):
-                    return  # its memory may be full
+                notify(error=str(user_error(error) or f"{type(error).__name__}: {error}"))
+                return  # this process may be out of memory
 
 
-def _opened(models: dict[str, _OpenModel], name: str, say: Callable[..., None]) -> _OpenModel:
-    """The model, loaded where it is not yet. Those that nobody has asked for a while are dropped."""
+def _has_input(timeout: float) -> bool:
+    """Return whether stdin becomes readable within `timeout` seconds."""
+    return bool(select.select([0], [], [], timeout)[0])
+
+
+def _discard(**content: Any) -> None:
+    """Drop a message about a load-only request, for which no client is waiting."""
+
+
+def _opened(models: dict[str, _OpenModel], name: str, send: Callable[..., None]) -> _OpenModel:
+    """Return the named model, loading it if needed, and unload idle models."""
     now = time.monotonic()
-    for other in [other for other, one in models.items() if now - one.asked > IDLE]:
+    idle_names = [other for other, model in models.items() if now - model.last_used > IDLE]
+    for other in idle_names:
         del models[other]
     if name not in models:
-        say(waiting="load")
+        send(waiting="load")
         models[name] = _OpenModel(*open_model(name), now)
-    models[name].asked = now
+    models[name].last_used = now
     return models[name]
 
 
-def _answer(asked: dict[str, Any], model: _OpenModel, say: Callable[..., None]) -> None:
+def _answer(request: dict[str, Any], model: _OpenModel, send: Callable[..., None]) -> None:
     so_far = ""
 
     def write(piece: str) -> None:
         nonlocal so_far
         so_far += piece
         if piece:
-            say(text=so_far)
+            send(text=so_far)
 
-    say(waiting="read")
-    prompt = asked["prompt"]
+    send(waiting="read")
+    prompt = request["prompt"]
     if not isinstance(prompt, str):
         prompt = [Message(turn.pop("role"), turn.pop("content"), turn) for turn in prompt]
-    settings = {"max_new_tokens": UNLIMITED} | {key: asked[key] for key in _SETTINGS & asked.keys()}
-    sampling = Sampling(**settings | {"stop": tuple(asked.get("stop", ()))})
-    settled = {"tools": asked.get("tools", ()), "number": asked.get("number", 0)}
-    nobody_waits = lambda: bool(select.select([0], [], [], 0)[0])
-    whole = answer(
-        model.policy, model.tokenizer, prompt, sampling, asked["seed"], write, **settled, should_stop=nobody_waits
+    settings = {"max_new_tokens": UNLIMITED} | {key: request[key] for key in _SETTINGS & request.keys()}
+    sampling = Sampling(**settings | {"stop": tuple(request.get("stop", ()))})
+    options = {"tools": request.get("tools", ()), "number": request.get("number", 0)}
+    reply = answer(
+        model.policy,
+        model.tokenizer,
+        prompt,
+        sampling,
+        request["seed"],
+        write,
+        **options,
+        should_stop=lambda: _has_input(0),  # any input cancels the reply
     )
-    say(**asdict(whole))
+    send(**asdict(reply))
 
 
 if __name__ == "__main__":

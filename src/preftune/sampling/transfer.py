@@ -1,7 +1,7 @@
-"""New weights from the trainer's GPU to a vLLM server, by the routes that vLLM has for it (docs.vllm.ai, Weight Transfer; vLLM 0.32).
+"""Weight sync from the trainer's GPU to vLLM, over NCCL or CUDA IPC (docs.vllm.ai, Weight Transfer; vLLM 0.32).
 
-For a server on GPUs of its own, the trainer and the server's workers form a NCCL group, in which the trainer has rank 0. A server that
-shares the trainer's GPU reads them where they are.
+With a server on separate GPUs, the trainer (rank 0) and the server's workers form a NCCL group. A server colocated on
+the trainer's GPU reads the weights from shared GPU memory.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from preftune.errors import UserError
 from preftune.language import t
 from preftune.runs.http import Caller, Unreached, message
 
-FIX = """Start it with VLLM_SERVER_DEV_MODE=1 and --weight-transfer-config '{"backend": "nccl"}', or set rollout.vllm.weights to folder."""
+FIX = (
+    """Start it with VLLM_SERVER_DEV_MODE=1 and --weight-transfer-config '{"backend": "nccl"}', """
+    "or set rollout.vllm.weights to folder."
+)
 
 
 class NcclGroup:
@@ -35,18 +38,18 @@ class NcclGroup:
         self._group: Any = dist.ProcessGroupNCCL(self._store, 0, size, dist.ProcessGroupNCCL.Options())
 
     def invitation(self) -> dict[str, Any]:
-        """What the others need to join; it waits until `join` has begun."""
+        """Return the NCCL id that the other ranks need to join. Blocks until `join` has started."""
         reader = dist.TCPStore("127.0.0.1", self._store.port, is_master=False)
         return {"nccl_unique_id_b64": base64.b64encode(reader.get("0")).decode()}  # PyTorch keeps the group's id there
 
     def join(self) -> None:
-        """Wait for the others."""
+        """Block until all ranks have joined."""
         torch.cuda.set_device(self._device)
         self._group.eager_connect_single_device(self._device)
-        self._group.allreduce([torch.zeros(1, device=self._device)]).wait()  # vLLM's workers begin with one
+        self._group.allreduce([torch.zeros(1, device=self._device)]).wait()  # matches the warm-up of vLLM's workers
 
     def broadcast(self, tensor: Tensor) -> None:
-        """Send a tensor to all others."""
+        """Broadcast a tensor to all other ranks."""
         torch.cuda.set_device(self._device)
         options = dist.BroadcastOptions()
         options.rootRank = 0
@@ -54,63 +57,69 @@ class NcclGroup:
 
 
 class Transfer:
-    """Sends weights over NCCL to the server that `caller` asks; `where` names it in errors."""
+    """Sends weights over NCCL to the server behind `caller`. `where` names the server in errors."""
 
     fix = FIX
 
     def __init__(self, caller: Caller, where: str, timeout: float) -> None:
-        self._caller, self._where, self._timeout = caller, where, timeout
+        self._caller = caller
+        self._where = where
+        self._timeout = timeout
         self._connect()
 
     def _connect(self) -> None:
-        self._ask("/shutdown_weight_transfer_engine", {})  # of an earlier run
-        size = 1 + int(self._ask("/get_world_size")["world_size"])
+        self._request("/shutdown_weight_transfer_engine", {})  # left over from a previous run
+        size = 1 + int(self._request("/get_world_size")["world_size"])
         self._group = NcclGroup(size)
-        invite = lambda: {
-            "init_info": {**self._group.invitation(), "rank_offset": 1, "world_size": size, "packed": False}
-        }
-        self._together("/init_weight_transfer_engine", invite, self._group.join)
+
+        def make_body() -> dict[str, Any]:
+            return {"init_info": {**self._group.invitation(), "rank_offset": 1, "world_size": size, "packed": False}}
+
+        self._request_with_collective("/init_weight_transfer_engine", make_body, self._group.join)
 
     def send(self, parts: Iterable[Mapping[str, Tensor]], dtype: torch.dtype) -> None:
-        """Replace the server's weights by these, which have the names of a Hugging Face folder; matrices are sent as `dtype`.
+        """Replace the server's weights with these, which have Hugging Face names. Matrices are sent as `dtype`.
 
-        They come in parts, and only one of them is in memory at a time.
+        Only one of the `parts` is in memory at a time.
         """
-        self._ask("/start_weight_update", {})
+        self._request("/start_weight_update", {})
         for tensors in parts:
-            self._hand_over(tensors, [dtype if tensor.dim() > 1 else tensor.dtype for tensor in tensors.values()])
-        self._ask("/finish_weight_update", {})
+            self._send_part(tensors, [dtype if tensor.dim() > 1 else tensor.dtype for tensor in tensors.values()])
+        self._request("/finish_weight_update", {})
 
-    def _hand_over(self, tensors: Mapping[str, Tensor], types: Sequence[torch.dtype]) -> None:
+    def _send_part(self, tensors: Mapping[str, Tensor], dtypes: Sequence[torch.dtype]) -> None:
         def broadcast() -> None:
-            for tensor, sent_as in zip(tensors.values(), types, strict=True):
-                self._group.broadcast(tensor.detach().to(sent_as))
+            for tensor, dtype in zip(tensors.values(), dtypes, strict=True):
+                self._group.broadcast(tensor.detach().to(dtype))
 
-        self._together("/update_weights", lambda: {"update_info": _described(tensors, types)}, broadcast)
+        self._request_with_collective(
+            "/update_weights", lambda: {"update_info": _described(tensors, dtypes)}, broadcast
+        )
 
-    def _together(self, path: str, body: Callable[[], Mapping[str, Any]], work: Callable[[], object]) -> None:
-        """Ask for what the server can only do while this process does its part, `work`.
+    def _request_with_collective(
+        self, path: str, make_body: Callable[[], Mapping[str, Any]], collective: Callable[[], object]
+    ) -> None:
+        """Send a request that the server can only complete while this process runs `collective`.
 
-        `work` runs in a thread of its own: where the server refuses, it would wait for ever.
+        The collective runs in a separate thread, because it would block forever if the server refused the request.
         """
-        failed: list[Exception] = []
+        errors: list[Exception] = []
 
         def run() -> None:
             try:
-                work()
+                collective()
             except Exception as error:
-                failed.append(error)
+                errors.append(error)
 
         thread = threading.Thread(target=run, name="weights", daemon=True)
         thread.start()
-        self._ask(path, body())
+        self._request(path, make_body())
         thread.join()
-        if failed:
-            raise UserError(t("the new weights could not be sent: {failed}", failed[0]), where=self._where) from failed[
-                0
-            ]
+        if errors:
+            cause = errors[0]
+            raise UserError(t("the new weights could not be sent: {failed}", cause), where=self._where) from cause
 
-    def _ask(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
+    def _request(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
         try:
             status, answer = self._caller.ask(path, body, timeout=self._timeout)
         except Unreached as error:
@@ -127,60 +136,61 @@ class Transfer:
 
 
 class WithinGpu(Transfer):
-    """Shows the weights, part by part, to a server of ours on the trainer's GPU: both see the same piece of its memory."""
+    """Sends weights part by part, through a CUDA IPC buffer, to a server that we started on the trainer's GPU."""
 
     fix = "Set rollout.vllm.weights to folder."
     _shared: tuple[Tensor, dict[str, Any]]
 
     def _connect(self) -> None:
-        self._ask("/init_weight_transfer_engine", {"init_info": {"packed": False}})
+        self._request("/init_weight_transfer_engine", {"init_info": {"packed": False}})
 
     def send(self, parts: Iterable[Mapping[str, Tensor]], dtype: torch.dtype) -> None:
-        """The same; the piece of memory is free again afterwards."""
+        """Send the weights like `Transfer.send`, then free the buffer."""
         self._shared = torch.empty(0), {}
         super().send(parts, dtype)
         del self._shared
 
-    def _hand_over(self, tensors: Mapping[str, Tensor], types: Sequence[torch.dtype]) -> None:
-        sizes = [tensor.numel() * sent_as.itemsize for tensor, sent_as in zip(tensors.values(), types, strict=True)]
+    def _send_part(self, tensors: Mapping[str, Tensor], dtypes: Sequence[torch.dtype]) -> None:
+        sizes = [tensor.numel() * dtype.itemsize for tensor, dtype in zip(tensors.values(), dtypes, strict=True)]
         if max(sizes) > len(self._shared[0]):
             self._shared = shared_memory(max(sizes))
-        room, key = self._shared
-        part, used = dict[str, Tensor](), 0
-        for (name, tensor), sent_as, size in zip(tensors.items(), types, sizes, strict=True):
-            if used + size > len(room) or used % sent_as.itemsize:
-                self._show(part, key)
-                part, used = {}, 0
-            part[name] = room[used : used + size].view(sent_as).view(tensor.shape).copy_(tensor.detach())
-            used += size
-        self._show(part, key)
+        buffer, key = self._shared
+        staged: dict[str, Tensor] = {}
+        offset = 0
+        for (name, tensor), dtype, size in zip(tensors.items(), dtypes, sizes, strict=True):
+            if offset + size > len(buffer) or offset % dtype.itemsize:
+                self._flush(staged, key)
+                staged = {}
+                offset = 0
+            staged[name] = buffer[offset : offset + size].view(dtype).view(tensor.shape).copy_(tensor.detach())
+            offset += size
+        self._flush(staged, key)
 
-    def _show(self, part: Mapping[str, Tensor], key: Mapping[str, Any]) -> None:
-        """Wait until the server has copied this part."""
+    def _flush(self, staged: Mapping[str, Tensor], key: Mapping[str, Any]) -> None:
+        """Block until the server has copied the staged tensors out of the buffer."""
         if torch.cuda.is_available():
             torch.cuda.synchronize()
-        described = _described(part, [tensor.dtype for tensor in part.values()])
-        self._ask("/collective_rpc", {"method": "preftune_take", "kwargs": {"key": key, "described": described}})
+        described = _described(staged, [tensor.dtype for tensor in staged.values()])
+        self._request("/collective_rpc", {"method": "preftune_take", "kwargs": {"key": key, "described": described}})
 
 
 def shared_memory(size: int) -> tuple[Tensor, dict[str, Any]]:
-    """So many bytes of this GPU that another process can see too, and what that process needs to know for it."""
+    """Allocate `size` bytes on this GPU, and return them with the CUDA IPC handle that another process can open."""
     settings = os.environ.get("PYTORCH_ALLOC_CONF", os.environ.get("PYTORCH_CUDA_ALLOC_CONF", ""))
-    torch._C._accelerator_setAllocatorSettings(
-        "expandable_segments:False"
-    )  # a piece that can grow is shown only to a debugger's rights
+    # Opening an expandable segment from another process needs ptrace permission.
+    torch._C._accelerator_setAllocatorSettings("expandable_segments:False")
     try:
-        room = torch.empty(size, dtype=torch.uint8, device="cuda")
+        buffer = torch.empty(size, dtype=torch.uint8, device="cuda")
     finally:
         torch._C._accelerator_setAllocatorSettings(settings)
-    shared = reduce_tensor(room)[1][6:]
-    told = [base64.b64encode(one).decode() if isinstance(one, bytes) else one for one in shared]
-    return room, {"gpu": str(torch.cuda.get_device_properties(room.device).uuid), "size": size, "shared": told}
+    handle = reduce_tensor(buffer)[1][6:]
+    encoded = [base64.b64encode(item).decode() if isinstance(item, bytes) else item for item in handle]
+    return buffer, {"gpu": str(torch.cuda.get_device_properties(buffer.device).uuid), "size": size, "shared": encoded}
 
 
-def _described(tensors: Mapping[str, Tensor], types: Sequence[torch.dtype]) -> dict[str, Any]:
+def _described(tensors: Mapping[str, Tensor], dtypes: Sequence[torch.dtype]) -> dict[str, Any]:
     return {
         "names": [*tensors],
-        "dtype_names": [str(sent_as).removeprefix("torch.") for sent_as in types],
+        "dtype_names": [str(dtype).removeprefix("torch.") for dtype in dtypes],
         "shapes": [list(tensor.shape) for tensor in tensors.values()],
     }

@@ -1,4 +1,4 @@
-"""Loads new weights in vLLM's worker. This file runs in vLLM's own Python and imports nothing of Preftune."""
+"""vLLM worker extension for weight sync. This file runs in vLLM's interpreter and must not import Preftune."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ class Reload:
     """Mixed into the worker by --worker-extension-cls."""
 
     def preftune_reload(self: Any, folder: str) -> None:
-        """Read the weights in `folder`."""
+        """Load the weights in `folder`."""
         self.reload_weights(weights_path=folder)
         lay_out(self.model_runner.get_model())
 
     def preftune_take(self: Any, key: dict[str, Any], described: dict[str, Any]) -> None:
-        """Load weights that lie in a piece of memory which the trainer shares on the same GPU. vLLM's own way to do so changes often."""
+        """Load weights from a CUDA IPC buffer of the trainer. vLLM's API for this changes too often to rely on."""
         self.model_runner.get_model().load_weights(cut(shared_tensor(key, self.device.index), **described))
         if torch.cuda.is_available():
             torch.cuda.synchronize()
 
 
 def shared_tensor(key: dict[str, Any], device: int | None) -> torch.Tensor:
-    """The memory that `transfer.shared_memory` gave, as this process sees it: here the GPU may have another number."""
-    _, *shared = [base64.b64decode(one) if isinstance(one, str) else one for one in key["shared"]]
+    """Open a buffer from `transfer.allocate_ipc_buffer`. `device` is the GPU's index here, which may differ there."""
+    _, *shared = [base64.b64decode(item) if isinstance(item, str) else item for item in key["shared"]]
     size = torch.Size([key["size"]])
     return reductions.rebuild_cuda_tensor(
         torch.Tensor, size, (1,), 0, torch.storage.TypedStorage, torch.uint8, device, *shared
@@ -37,19 +37,21 @@ def shared_tensor(key: dict[str, Any], device: int | None) -> torch.Tensor:
 def cut(
     memory: torch.Tensor, names: list[str], dtype_names: list[str], shapes: list[list[int]]
 ) -> list[tuple[str, torch.Tensor]]:
-    """The weights that lie one behind the other, each as a copy: vLLM may keep it until its layer is whole."""
-    found, used = [], 0
+    """Split a byte buffer into named weights. Each is a copy, as vLLM may hold it until its layer is complete."""
+    weights = []
+    offset = 0
     for name, dtype_name, shape in zip(names, dtype_names, shapes, strict=True):
         dtype = getattr(torch, dtype_name)
         size = math.prod(shape) * dtype.itemsize
-        found.append((name, memory[used : used + size].clone().view(dtype).view(shape)))
-        used += size
-    return found
+        weights.append((name, memory[offset : offset + size].clone().view(dtype).view(shape)))
+        offset += size
+    return weights
 
 
 def lay_out(model: Any) -> None:
-    """Lay out anew what a CPU keeps beside a weight and vLLM 0.32 forgets: a tied language head."""
+    """Rebuild the packed CPU copies of weights. vLLM 0.32 does not refresh that of a tied LM head on reload."""
     for module in model.modules():
-        method, weight = getattr(module, "quant_method", None), getattr(module, "weight", None)
+        method = getattr(module, "quant_method", None)
+        weight = getattr(module, "weight", None)
         if hasattr(module, "cpu_linear") and method is not None and weight is not None and weight.numel():
             method.process_weights_after_loading(module)
