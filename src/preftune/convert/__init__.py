@@ -1,4 +1,4 @@
-"""Write our config from one of TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP."""
+"""Convert a config or script of TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP to our config."""
 
 from __future__ import annotations
 
@@ -34,31 +34,31 @@ _TO_FILL_IN = {
 }
 _TOOLS = "TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP"
 _SECTIONS = r"trl|(peft|quant|optim|dist|kernel)_config|model|policy|tokenizer|dataset|cluster"
-"""Sections of other tools whose settings count one by one. Other mappings are the value of one setting."""
+"""Sections of other tools that are flattened into separate settings. Any other mapping is the value of one setting."""
 _FIRST = ("use", "model", "data", "eval_data", "eval_fraction", "output", "judge", "rollout", "method")
 
 
 @dataclass(frozen=True)
 class Converted:
-    """A valid config, and what became of each old setting: it is in `carried`, in `same` or in `left`."""
+    """A valid config, and a report that lists each source setting in `carried`, `same` or `left`."""
 
     tool: str
     method: str
     yaml: str
     carried: Mapping[str, str]
-    """Old setting: our key that has its value."""
+    """Maps each converted source setting to the key that has its value."""
     same: tuple[str, ...]
-    """Old settings that change nothing, there or here."""
+    """Source settings that have no effect in either tool."""
     left: Mapping[str, list[str]]
-    """Reason: old settings that are not in the config because of it."""
+    """Maps a reason to the source settings that were left out because of it."""
     missing: tuple[str, ...]
     """Keys that the user must fill in."""
 
 
 def convert(source: str, method: str | None = None) -> Converted:
-    """The config for a file or a command line of another tool. `method` is the tool's word for a training that does not name itself.
+    """Convert another tool's file or command line. `method` is its name for the method, if the source has none.
 
-    Raises UserError if it is not understood, or if that kind of training does not exist here.
+    Raises UserError if the source cannot be parsed, or if its training method is not supported.
     """
     return _converted(*_read(source, method), method)
 
@@ -70,24 +70,23 @@ def _converted(old: Old, folder: Path, method: str | None) -> Converted:
     leave_unused(draft)
     draft.fill(RULES)
     if old.others:
-        draft.left[t("the other trainings of this file ({others})", ", ".join(old.others))] = (
-            "convert each of them by itself"
-        )
+        label = t("the other trainings of this file ({others})", ", ".join(old.others))
+        draft.left[label] = "convert each of them by itself"
     missing = _make_valid(draft)
-    reasons = dict.fromkeys(draft.left.values())
-    left = {reason: [name for name, why in draft.left.items() if why == reason] for reason in reasons}
-    return Converted(
-        old.name, draft.method, _write(draft), draft.carried, tuple(draft.same - {*draft.carried}), left, missing
-    )
+    left_by_reason: dict[str, list[str]] = {}
+    for name, reason in draft.left.items():
+        left_by_reason.setdefault(reason, []).append(name)
+    same = tuple(draft.same - {*draft.carried})
+    return Converted(old.name, draft.method, _write(draft), draft.carried, same, left_by_reason, missing)
 
 
 # ---------------------------------------------------------------- reading
 
 
 def _read(source: str, method: str | None) -> tuple[Old, Path]:
-    """The old settings, and the folder of their file."""
+    """Return the source config and the folder of its file."""
     path = Path(source).expanduser()
-    if " " in source.strip() and not os.path.exists(path):  # `path.exists` fails for a name as long as a command
+    if " " in source.strip() and not os.path.exists(path):  # `Path.exists` raises for a name as long as a command
         return _of_shell(source, "the command", Path(), method)
     if not path.is_file():
         raise UserError(
@@ -105,42 +104,42 @@ def _read(source: str, method: str | None) -> tuple[Old, Path]:
         )
     tool = whose(settings)
     if tool is None or not converted(tool):
-        what = (
-            t("this is a config of {tool}, which is not converted", tool)
-            if tool
-            else "this is a config of no known tool"
-        )
+        what = "this is a config of no known tool"
+        if tool:
+            what = t("this is a config of {tool}, which is not converted", tool)
         fix = t("Give one of {tools}. `preftune config dpo` lists our settings.", _TOOLS)
         raise UserError(what, where=source, fix=fix)
     return Old(tool, file=path.stem, settings=settings), path.parent
 
 
 def _of_shell(text: str, where: str, folder: Path, method: str | None) -> tuple[Old, Path]:
-    script, places = Script(text, folder), [folder]
+    """Return the training config in a shell script, and the folder of the last config file that the script reads."""
+    script = Script(text, folder)
+    folders = [folder]
 
     def read(name: str) -> dict[str, Any]:
         if name in script.files:
             return _settings(script.files[name], name)
-        path = next((place / name for place in (Path(), folder) if (place / name).is_file()), None)
+        path = next((base / name for base in (Path(), folder) if (base / name).is_file()), None)
         if path is None:
             what = t("the command reads {name}, which is not here", name)
             raise UserError(what, where=where, fix="Run this in the folder of the old command.")
-        places.append(path.parent)
+        folders.append(path.parent)
         return _settings(read_text(path), str(path))
 
-    trainings = [old for command in script.commands if (old := training_of(command, read, folder))]
+    candidates = [training_of(command, read, folder) for command in script.commands]
+    trainings = [training for training in candidates if training is not None]
     if not trainings:
         fix = t("It must start a training with {tools}. If a script of your own uses TRL, convert that script.", _TOOLS)
         raise UserError("there is no training command of a known tool", where=where, fix=fix)
-    old, *others = sorted(
-        trainings, key=lambda training: method not in (None, training.job)
-    )  # that of `method`, or the first
+    # Take the command that matches `method`, otherwise the first one.
+    old, *others = sorted(trainings, key=lambda training: method not in (None, training.job))
     old.others = [f"{other.name} {other.job or other.file}".strip() for other in others]
-    return old, places[-1]
+    return old, folders[-1]
 
 
 def _settings(text: str, where: str) -> dict[str, Any]:
-    """The settings of a YAML or JSON file. Those of a section have its name before them, as in `trl.beta`."""
+    """Parse a YAML or JSON config into flat settings. Keys in a section get its name as a prefix: `trl.beta`."""
     try:
         settings = YAML(typ="safe", pure=True).load(text)
     except MarkedYAMLError as error:
@@ -150,26 +149,28 @@ def _settings(text: str, where: str) -> dict[str, Any]:
         raise UserError(t("not valid YAML: {error}", str(error).splitlines()[0]), where=where) from None
     if not isinstance(settings, dict) or not settings:
         raise UserError("this is no config: there are no `key: value` lines", where=where)
-    settings.pop("env", None)  # TRL's way to set variables
+    settings.pop("env", None)  # TRL's section for environment variables
     return dict(_flat(settings, "", deep="actor_rollout_ref" in settings))
 
 
 def _flat(settings: Mapping[Any, Any], section: str, deep: bool) -> list[tuple[str, Any]]:
-    found = []
+    items = []
     for key, value in settings.items():
         name = f"{section}{key}"
         if isinstance(value, Mapping) and value and (deep or re.fullmatch(_SECTIONS, name)):
-            found += _flat(value, f"{name}.", deep)
+            items += _flat(value, f"{name}.", deep)
+        elif isinstance(value, str) and "${" in value:
+            items.append((name, Computed(value)))
         else:
-            found.append((name, Computed(value) if isinstance(value, str) and "${" in value else plain(value)))
-    return found
+            items.append((name, plain(value)))
+    return items
 
 
 # ---------------------------------------------------------------- writing
 
 
 def _make_valid(draft: Draft) -> tuple[str, ...]:
-    """Take out what the config refuses, with its reason, and fill in what is missing. Returns the keys that were missing."""
+    """Drop invalid values, recording why, and add placeholders for missing keys. Returns the missing keys."""
     missing: list[str] = []
     while True:
         try:
@@ -178,45 +179,60 @@ def _make_valid(draft: Draft) -> tuple[str, ...]:
                 draft.drop("lora.dropout", "policy and reference must agree before training, so there is no dropout")
             return tuple(missing)
         except UserError as error:
-            changed = False
-            for mistake in error.errors if isinstance(error, UserErrors) else (error,):
-                lacking = mistake.name.partition(".")[0] if isinstance(mistake, MissingSetting) else ""
-                word = mistake.where.fields.get("word", "") if isinstance(mistake.where, Message) else ""
-                if lacking in _TO_FILL_IN and lacking not in missing:
-                    missing.append(lacking)
-                    draft.set(f"{lacking}.path" if lacking == "data" else lacking, _TO_FILL_IN[lacking], "fill this in")
-                    changed = True
-                elif (key := word.partition("=")[0]) in draft.values:
-                    draft.drop(key, mistake.what)
-                    changed = True
-            if not changed:
+            errors = error.errors if isinstance(error, UserErrors) else (error,)
+            repaired = [_repair_error(draft, single, missing) for single in errors]
+            if not any(repaired):
                 raise
 
 
+def _repair_error(draft: Draft, error: UserError, missing: list[str]) -> bool:
+    """Try to fix one validation error, and return whether the draft changed. Filled-in keys are added to `missing`."""
+    if isinstance(error, MissingSetting):
+        name = error.name.partition(".")[0]
+        if name in _TO_FILL_IN and name not in missing:
+            missing.append(name)
+            draft.set(f"{name}.path" if name == "data" else name, _TO_FILL_IN[name], "fill this in")
+            return True
+    if not isinstance(error.where, Message):
+        return False
+    key = error.where.fields.get("word", "").partition("=")[0]
+    if key not in draft.values:
+        return False
+    draft.drop(key, error.what)
+    return True
+
+
 def _write(draft: Draft) -> str:
-    """The config as YAML. A default value in a section is left out, unless the source states it."""
+    """Render the config as YAML. Default values inside sections are omitted, unless the source sets them."""
     order = [*_FIRST, *draft.rows]
-    tree: dict[str, Any] = {"lora": {}} if "lora.rank" in draft.values else {}
+    tree: dict[str, Any] = {}
+    if "lora.rank" in draft.values:
+        tree["lora"] = {}
     for key in sorted(draft.values, key=order.index):
-        section, _, inner = key.rpartition(".")
+        section, _, leaf = key.rpartition(".")
         is_default = as_yaml(draft.values[key]) == draft.rows[key].default
         if not section or not is_default or draft.written(key):
-            place = tree
+            node = tree
             for name in filter(None, section.split(".")):
-                place = place.setdefault(name, {})
-            place[inner] = draft.values[key]
+                node = node.setdefault(name, {})
+            node[leaf] = draft.values[key]
     names = sorted(tree, key=order.index)
     return "".join(_lines({name: tree[name] for name in names}, draft))
 
 
-def _lines(values: Mapping[str, Any], draft: Draft, outer: str = "") -> Iterator[str]:
+def _lines(values: Mapping[str, Any], draft: Draft, prefix: str = "") -> Iterator[str]:
     for name, value in values.items():
-        key = f"{outer}{name}"
+        key = f"{prefix}{name}"
         comment = draft.comments.get(key, "")
-        short = getattr(draft.rows[key].section, "shorthand", None) if key in draft.rows else None
-        if isinstance(value, dict) and list(value) == [short]:
-            value, comment = value[short], comment or draft.comments.get(f"{key}.{short}", "")
-        whole = isinstance(value, dict) and value
-        yield f"{name}:{'' if whole else f' {as_yaml(value)}'}{f'  # {comment}' if comment else ''}\n"
-        if whole:
+        shorthand = None
+        if key in draft.rows:
+            shorthand = getattr(draft.rows[key].section, "shorthand", None)
+        if isinstance(value, dict) and list(value) == [shorthand]:
+            value = value[shorthand]
+            comment = comment or draft.comments.get(f"{key}.{shorthand}", "")
+        suffix = f"  # {comment}" if comment else ""
+        if isinstance(value, dict) and value:
+            yield f"{name}:{suffix}\n"
             yield from (f"  {line}" for line in _lines(value, draft, f"{key}."))
+        else:
+            yield f"{name}: {as_yaml(value)}{suffix}\n"

@@ -1,4 +1,4 @@
-"""`preftune convert`: our config from another tool's."""
+"""The `preftune convert` command: migrate a config from another training framework."""
 
 from __future__ import annotations
 
@@ -31,27 +31,30 @@ def convert(
         str | None, typer.Option(help="Kind of training, if OLD doesn't say: sft, dpo, grpo ...", show_default=False)
     ] = None,
 ) -> None:
-    """Write a config from one of TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP. Nothing in OLD is run."""
+    """Write a config from one of TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP. Nothing in OLD is run."""  # noqa: E501
     from preftune.cli.console import progress_console, say
     from preftune.convert import convert as run
     from preftune.language import spoken
 
     if output is not None and output.exists():
         raise UserError("this file exists already", where=str(output), fix="Choose another --output, or remove it.")
-    made = run(old, method)
+    result = run(old, method)
     if output is None:
-        say(made.yaml)
+        say(result.yaml)
     else:
         output.parent.mkdir(parents=True, exist_ok=True)
-        output.write_text(made.yaml, encoding="utf-8")
+        output.write_text(result.yaml, encoding="utf-8")
     console = progress_console()
-    tell = lambda line: console.print(line, soft_wrap=True, markup=False)
-    tell(t("A valid config for {method}, from {tool}.", made.method, made.tool))
-    if made.left:
-        tell("Not in it:")
-        for reason, names in made.left.items():
-            tell(f"  {', '.join(names)}: {spoken(reason)}")
-    if made.missing:
-        tell(t("Fill in: {keys}", ", ".join(made.missing)))
+
+    def report(line: str) -> None:
+        console.print(line, soft_wrap=True, markup=False)
+
+    report(t("A valid config for {method}, from {tool}.", result.method, result.tool))
+    if result.left:
+        report("Not in it:")
+        for reason, names in result.left.items():
+            report(f"  {', '.join(names)}: {spoken(reason)}")
+    if result.missing:
+        report(t("Fill in: {keys}", ", ".join(result.missing)))
     if output is not None:
-        tell(t("Next: preftune check {output}", output))
+        report(t("Next: preftune check {output}", output))

@@ -1,4 +1,4 @@
-"""The new config while it is made. Each setting of the old one ends in exactly one of three places: `carried`, `same` or `left`."""
+"""The converted config under construction. Each source setting ends up in exactly one of `carried`, `same`, `left`."""
 
 from __future__ import annotations
 
@@ -15,160 +15,187 @@ from preftune.language import t
 from preftune.methods import find
 
 _CHANGES_IF_OFF = ("shuffle", "shuffle_dataset", "apply_chat_template", "use_chat_template", "do_sample")
-"""Settings that are on if nobody says otherwise."""
+"""Settings that are on by default, so that turning them off has an effect."""
 Rule: TypeAlias = "Callable[[Draft], Any]"
-"""From the old settings to the value of one of ours, or to the value and a comment. None if they do not say."""
+"""Computes one of our values, or a (value, comment) pair, from the source settings. None if they do not set it."""
 
 
 def named(word: str, hub: str) -> str:
-    """A name with its hub; a path as it is."""
-    on_a_hub = re.fullmatch(r"[\w.-]+/[\w.-]+(:[\w./-]+)?", word) and not Path(word).exists() and not is_data_name(word)
-    return hub + word if on_a_hub else word
+    """Prefix a Hub id with `hub`, and return a local path unchanged."""
+    looks_like_id = re.fullmatch(r"[\w.-]+/[\w.-]+(:[\w./-]+)?", word)
+    if looks_like_id and not Path(word).exists() and not is_data_name(word):
+        return hub + word
+    return word
 
 
 class Draft:
-    """Our config, and the old settings by our names: `draft("lr")`. What a rule has asked for is where its value comes from."""
+    """The config being built, with access to the source settings by our names: `draft("lr")`.
+
+    The settings that a rule reads are recorded as the sources of the value that it sets.
+    """
 
     def __init__(self, old: Old) -> None:
-        self.old, self.method, self.steps = old, "", 1
-        """`steps`: our steps in one of the old tool. For some, a step is a whole rollout."""
+        self.old = old
+        self.method = ""
+        self.steps = 1
+        """Number of our steps per step of the source tool. In some tools a step is a whole rollout."""
         self.values: dict[str, Any] = {}
         self.comments: dict[str, str] = {}
         self.sources: dict[str, list[str]] = {}
-        """Our key: the old settings that its value comes from."""
+        """Maps our key to the source settings that its value comes from."""
         self.left: dict[str, str] = {}
-        """Old settings that are not in the new config: the reason."""
+        """Maps each source setting that is left out to the reason."""
         self.same: set[str] = set()
-        """Old settings that change nothing, there or here."""
+        """Source settings that have no effect in either tool."""
         tool = tools()[old.tool]
-        order = {name: place for place, name in enumerate(tool.names)}
-        self._names = {own: tool.name(own) for own in sorted(old.settings, key=lambda name: order.get(name, -1))}
-        """The old tool's own names: those in the table, `config/foreign.py`. The most exact names come first."""
+        priority = {name: index for index, name in enumerate(tool.names)}
+        by_priority = sorted(old.settings, key=lambda name: priority.get(name, -1))
+        self._names = {setting: tool.name(setting) for setting in by_priority}
+        """Maps source settings to their canonical names in `config/foreign.py`, the most specific first."""
         self._given: dict[str, dict[str, Any]] = {}
-        """By the table's name, and by our key if that means the same: the old tool's own names, each with its value."""
-        for own, name in self._names.items():
-            self._given.setdefault(name, {})[own] = old.settings[own]
+        """Source settings and their values, indexed by canonical name and by our equivalent key."""
+        for setting, name in self._names.items():
+            self._given.setdefault(name, {})[setting] = old.settings[setting]
         self._defaults = dict(tool.defaults)
-        self._asked: list[str] = []
-        self._closed: set[str] = set()
-        swift = old.tool == "ms-swift" and not self.peek("use_hf")
-        self.hub = "modelscope:" if self.peek("use_modelscope") or swift else ""
-        """What stands before the names of models and data: ms-swift looks on ModelScope unless it is told otherwise."""
+        self._pending_sources: list[str] = []
+        self._skipped_keys: set[str] = set()
+        swift_default = old.tool == "ms-swift" and not self.peek("use_hf")
+        self.hub = "modelscope:" if self.peek("use_modelscope") or swift_default else ""
+        """Prefix for model and dataset ids. ms-swift uses ModelScope by default."""
         self.same.update(self.written("use_hf", "use_modelscope"))
 
     def choose(self, method: str) -> None:
-        """From here on the draft knows the method's keys, and the old settings by these too."""
-        self.method, self.kind = method, find(method).config
+        """Select the method, and index the source settings and defaults by that method's keys as well."""
+        self.method = method
+        self.kind = find(method).config
         self.rows = {row.key: row for row in keys(self.kind)}
         jobs = tools()[self.old.tool].jobs
-        defaults = {
-            **self._defaults,
-            **jobs.get(method, {}),
-            **jobs.get("full" if self.peek("tuner_type") == "full" else "", {}),
-        }
-        self._defaults = {key: value for name in defaults for key, value in self._meaning(name, defaults[name]).items()}
-        for own, name in self._names.items():
-            meaning = self._meaning(name, self.old.settings[own])
-            for key, value in meaning.items():
-                self._given.setdefault(key, {})[own] = value
-            if len(meaning) == 1 and self.old.settings[own] not in OFF and (answer := self._answer(name)):
-                self._defaults.pop(answer.key, None)  # it says something else, which does not exist here
+        tuner = "full" if self.peek("tuner_type") == "full" else ""
+        defaults = {**self._defaults, **jobs.get(method, {}), **jobs.get(tuner, {})}
+        self._defaults = {}
+        for name, default in defaults.items():
+            self._defaults |= self._translate(name, default)
+        for setting, name in self._names.items():
+            translated = self._translate(name, self.old.settings[setting])
+            for key, value in translated.items():
+                self._given.setdefault(key, {})[setting] = value
+            if len(translated) == 1 and self.old.settings[setting] not in OFF:
+                entry = self._look_up(name)
+                if entry:
+                    self._defaults.pop(entry.key, None)  # the source overrides the default with an unsupported value
 
-    def _answer(self, name: str) -> ForeignSetting | None:
-        """What the table says. verl's `critic.optim.weight_decay` is not the policy's, so a name in a section is looked up as a whole."""
-        if "." in name and (name in self.rows or name in NAMES):
-            return ForeignSetting(name, same=True) if name in self.rows else translate(name, self.rows)
-        answer = counterpart(self.kind, [name.rpartition(".")[2]])
-        return None if "." in name and answer and answer.key else answer
+    def _look_up(self, name: str) -> ForeignSetting | None:
+        """Return the entry for a canonical name in the table of other tools' settings.
 
-    def _meaning(self, name: str, value: Any) -> dict[str, Any]:
-        answer = self._answer(name)
-        return {name: value, **(answer.ours(value) if answer else {})}
+        A dotted name must match as a whole to get a key: verl's `critic.optim.weight_decay` is not the policy's.
+        """
+        if "." in name and name in self.rows:
+            return ForeignSetting(name, same=True)
+        if "." in name and name in NAMES:
+            return translate(name, self.rows)
+        entry = counterpart(self.kind, [name.rpartition(".")[2]])
+        if "." in name and entry and entry.key:
+            return None
+        return entry
 
-    # ------------------------------------------------------------ asking
+    def _translate(self, name: str, value: Any) -> dict[str, Any]:
+        """Return the value under its canonical name, and under our key if it has an equivalent."""
+        entry = self._look_up(name)
+        if not entry:
+            return {name: value}
+        return {name: value, **entry.ours(value)}
+
+    # ------------------------------------------------------------ reading
 
     def __call__(self, *names: str) -> Any:
-        """The old config's value for our key, or for a name of the table; else the tool's own value. None if only a run knows."""
-        own, value = self._find(names)
-        self._asked += own
+        """Return the source's value for our key or a canonical name, and record it as a source of the next `set`.
+
+        Falls back to the tool's default. Returns None for a value that is only known at run time.
+        """
+        settings, value = self._find(names)
+        self._pending_sources += settings
         return value
 
     def peek(self, *names: str) -> Any:
-        """The same, for a value that only decides how another one is read."""
+        """Return a value without recording it as a source, for settings that only affect how another one is read."""
         return self._find(names)[1]
 
     def _find(self, names: Sequence[str]) -> tuple[list[str], Any]:
-        for own, value in ((own, value) for name in names for own, value in self._given.get(name, {}).items()):
-            if isinstance(value, Computed):
-                return [], None
-            if value not in (None, "") and own not in self.left:
-                return [own], value
+        for name in names:
+            for setting, value in self._given.get(name, {}).items():
+                if isinstance(value, Computed):
+                    return [], None
+                if value not in (None, "") and setting not in self.left:
+                    return [setting], value
         return [], next((self._defaults[name] for name in names if name in self._defaults), None)
 
     def number(self, *names: str) -> Any:
-        """The same for a number."""
+        """Read a setting like `__call__`, but return None unless it is a number."""
         value = self(*names)
-        return value if isinstance(value, int | float) and not isinstance(value, bool) else None
+        if isinstance(value, int | float) and not isinstance(value, bool):
+            return value
+        return None
 
     def texts(self, *names: str) -> list[str]:
-        """The same for texts: one, several between commas, or a list."""
+        """Read a setting like `__call__`, as a list of strings. It may be one value, comma-separated, or a list."""
         value = self(*names)
-        values = (
-            value.split(",")
-            if isinstance(value, str)
-            else value
-            if isinstance(value, list)
-            else []
-            if value is None
-            else [value]
-        )
-        for item in values:
+        if value is None:
+            return []
+        if isinstance(value, str):
+            value = value.split(",")
+        elif not isinstance(value, list):
+            value = [value]
+        for item in value:
             if isinstance(item, Computed):
                 self.leave(item.reason, *names)
-        return [str(item).strip(" ,") for item in values if not isinstance(item, Computed)]
+        return [str(item).strip(" ,") for item in value if not isinstance(item, Computed)]
 
     def written(self, *names: str) -> list[str]:
-        """What the old config calls these settings."""
-        return [own for name in names for own in self._given.get(name, {})]
+        """Return the names under which these settings appear in the source."""
+        return [setting for name in names for setting in self._given.get(name, {})]
 
     def has(self, *names: str) -> bool:
-        """Whether the old config itself says this, and not just that it is off."""
-        return any(self.old.settings[own] not in OFF for own in self.written(*names))
+        """Return whether the source explicitly sets one of these to something other than off."""
+        return any(self.old.settings[setting] not in OFF for setting in self.written(*names))
 
-    # ------------------------------------------------------------ deciding
+    # ------------------------------------------------------------ writing
 
     def fill(self, rules: Mapping[str, Rule]) -> None:
-        """Set all our keys from the old settings: by a rule, or else by the table of names alone. Then say what became of the others."""
+        """Set each of our keys by its rule, or else by the name table, then classify the unused source settings."""
         for key in dict.fromkeys((*rules, *self.rows)):
-            if (
-                key in self.rows
-                and key not in self._closed
-                and not any(f"{key}.".startswith(f"{done}.") for done in self.values)
-            ):
-                self._asked = []
-                found = rules[key](self) if key in rules else self.by_name(key)
-                self.set(key, *(found if isinstance(found, tuple) else (found,)))
-        for own in self._names.keys() - self.carried.keys() - self.same - self.left.keys():
-            self._explain(own, self.old.settings[own])
+            if key not in self.rows or key in self._skipped_keys:
+                continue
+            if any(_is_within(key, done) for done in self.values):
+                continue
+            self._pending_sources = []
+            result = rules[key](self) if key in rules else self.by_name(key)
+            if isinstance(result, tuple):
+                self.set(key, *result)
+            else:
+                self.set(key, result)
+        for setting in self._names.keys() - self.carried.keys() - self.same - self.left.keys():
+            self._classify_unused(setting, self.old.settings[setting])
 
     def by_name(self, key: str) -> Any:
-        """Our key's value by the table of names alone."""
-        by_default = not self.written(key) and key.startswith(("method.", "rollout."))
-        return (
-            None
-            if self.rows[key].section
-            else (self(key), t("the default of {tool}", self.old.name) if by_default else "")
-        )
+        """Return the value and comment for our key from the name table alone, or None if the key is a section."""
+        if self.rows[key].section:
+            return None
+        comment = ""
+        if not self.written(key) and key.startswith(("method.", "rollout.")):
+            comment = t("the default of {tool}", self.old.name)
+        return self(key), comment
 
     def claim(self, *names: str) -> None:
-        """Count these as asked for, whatever they say."""
-        self._asked += self.written(*names)
+        """Record these settings as sources of the next `set`, whatever their values."""
+        self._pending_sources += self.written(*names)
 
     def set(self, key: str, value: Any, comment: str = "") -> None:
-        """Set one of our keys, if the method has it, from the old settings that were asked for."""
-        row, asked, self._asked = self.rows.get(key), self._asked, []
+        """Set one of our keys, if the method has it. Its sources are the settings read since the last call."""
+        row = self.rows.get(key)
+        sources = self._pending_sources
+        self._pending_sources = []
         if value is None or row is None:
-            self.same.update(own for own in asked if self.old.settings[own] in OFF)
+            self.same.update(setting for setting in sources if self.old.settings[setting] in OFF)
             return
         if isinstance(value, float) and value.is_integer() and "whole number" in row.holds:
             value = int(value)
@@ -176,50 +203,61 @@ class Draft:
             value = float(value)
         elif value in (0, 1) and row.holds == "true or false":
             value = bool(value)
-        self.values[key], self.sources[key] = value, asked
+        self.values[key] = value
+        self.sources[key] = sources
         if comment or f"{OWN_FILE}:" in str(value):
             self.comments[key] = comment or t("put your functions into {file}", OWN_FILE)
 
     def leave(self, reason: str, *names: str) -> None:
-        """Say why old settings are not in the new config. From now on they count as not given, and our keys of these names are not set."""
-        self._closed.update(names)
-        for own in self.written(*names):
-            if self.old.settings[own] in OFF:
-                self.same.add(own)
+        """Leave source settings out, with a reason. They then count as unset, and `fill` skips keys of these names."""
+        self._skipped_keys.update(names)
+        for setting in self.written(*names):
+            if self.old.settings[setting] in OFF:
+                self.same.add(setting)
             else:
-                self.left.setdefault(own, reason)
+                self.left.setdefault(setting, reason)
 
     def drop(self, key: str, reason: str) -> None:
-        """Take back one of our keys."""
+        """Remove one of our keys, and report its sources as left out."""
         del self.values[key]
         self.left |= dict.fromkeys(self.sources.pop(key, []), reason)
 
-    def _explain(self, own: str, value: Any) -> None:
-        """Say what became of an old setting that no value comes from."""
-        answer = self._answer(name := self._names[own])
-        key, note = (answer.key, answer.note) if answer else ("", "")
-        taken = (
-            next((one for one in self.values if f"{one}.".startswith(f"{key}.")), "")
-            if answer and answer.ours(value)
-            else ""
-        )
-        is_off = value is False or value in ("none", "no") or (value == 0 and answer and not key)
+    def _classify_unused(self, setting: str, value: Any) -> None:
+        """Decide how to report a source setting that no rule has read."""
+        name = self._names[setting]
+        entry = self._look_up(name)
+        key = note = existing_key = ""
+        if entry:
+            key = entry.key
+            note = entry.note
+            if entry.ours(value):
+                existing_key = next((other for other in self.values if _is_within(other, key)), "")
+        is_off = value is False or value in ("none", "no") or (value == 0 and entry and not key)
         if isinstance(value, Computed):
-            self.left[own] = value.reason
+            self.left[setting] = value.reason
         elif value in (None, "", [], {}) or (is_off and name.rpartition(".")[2] not in _CHANGES_IF_OFF):
-            self.same.add(own)
-        elif taken and answer and as_yaml(self.values[taken]) == as_yaml(answer.ours(value)[key]):
-            self.sources[taken].append(own)
-        elif taken:
-            self.left[own] = t(
-                "`{taken}` comes from {sources}", taken, ", ".join(self.sources[taken]) or t("elsewhere")
-            )
+            self.same.add(setting)
+        elif existing_key and entry and as_yaml(self.values[existing_key]) == as_yaml(entry.ours(value)[key]):
+            self.sources[existing_key].append(setting)
+        elif existing_key:
+            sources = ", ".join(self.sources[existing_key]) or t("elsewhere")
+            self.left[setting] = t("`{taken}` comes from {sources}", existing_key, sources)
+        elif key:
+            self.left[setting] = t("here it is `{key}`. {note}", key, t(note))
         else:
-            self.left[own] = (
-                t("here it is `{key}`. {note}", key, t(note)) if key else note or "there is no such setting"
-            )
+            self.left[setting] = note or "there is no such setting"
 
     @property
     def carried(self) -> dict[str, str]:
-        """Old settings: our keys that have their values."""
-        return {name: key for key, names in self.sources.items() for name in names if name not in self.left}
+        """Maps each converted source setting to the key that has its value."""
+        carried = {}
+        for key, names in self.sources.items():
+            for name in names:
+                if name not in self.left:
+                    carried[name] = key
+        return carried
+
+
+def _is_within(key: str, section: str) -> bool:
+    """Return whether the dotted `key` is `section` itself or inside it."""
+    return f"{key}.".startswith(f"{section}.")

@@ -1,4 +1,4 @@
-"""Which method here is a training of another tool. Their words and our methods stand side by side in `methods.toml`."""
+"""Map another tool's training stage and loss type to one of our methods, using the tables in `methods.toml`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ _READ = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="ut
 
 
 def _by_word(table: Mapping[str, str]) -> Mapping[str, str]:
-    return {word: method for method, words in table.items() for word in words.split()}
+    """Invert a table of method -> space-separated aliases."""
+    return {alias: method for method, aliases in table.items() for alias in aliases.split()}
 
 
 _JOBS = _by_word(_READ["trainings"])
@@ -26,10 +27,10 @@ _IN_A_NAME = re.compile(rf"(?<![a-z])({'|'.join(sorted(_JOBS, key=len, reverse=T
 _SOMETHING_ELSE = re.compile(
     r"(?<![a-z])(online|nash|xpo|emb|embedding|reranker|distill|predict|infer|eval|export|merge)(?![a-z])"
 )
-"""What makes the name of a script or config another one: online_dpo is not dpo."""
+"""Words in a file name that indicate a different kind of job: online_dpo is not dpo."""
 _LOSSES = {job: _by_word(losses) for job, losses in _READ["losses"].items()}
 _DISTILLATION = ("gkd", "kd", "distillation.enabled")
-"""What `distill` does here; its settings are not translated."""
+"""Jobs that correspond to `distill`, but whose settings are not converted."""
 
 
 def _refusal(tool: str, word: str, what: str) -> UserError:
@@ -40,82 +41,119 @@ def _refusal(tool: str, word: str, what: str) -> UserError:
 
 
 def choose_method(d: Draft, chosen: str | None) -> None:
-    """Choose the method for a training; `chosen` is the user's word for it.
+    """Select the draft's method. `chosen` is the name given by the user, if any.
 
-    Raises UserError if the training does not exist here, or if the settings do not say what it is.
+    Raises UserError if the method is not supported, or if the settings do not identify it.
     """
-    old = d.old
+    _reject_unsupported_job(d)
+    reward_stage = _find_reward_stage(d)
+    method = _refine_method(d, _find_base_method(d, chosen or reward_stage), chosen)
+    deciding = [*_WORDS, "process_reward_model", "importance_sampling_level", "ipo"]
+    if reward_stage:
+        deciding.append("reward_model")
+    d.choose(method)
+    # In the other tools, the loss type also determines `method.loss_average`.
+    if "method.loss_average" not in d.rows or d.old.tool in ("verl", "OpenRLHF online"):
+        deciding += ["loss_type", "dpo_loss_type"]
+    d.claim(*deciding)
+    d.set("use", method)
+
+
+def _reject_unsupported_job(draft: Draft) -> None:
+    """Raise UserError if the source trains nothing, or has a setting that selects an unsupported kind of training."""
+    tool = draft.old.name
     for name, values in _READ["elsewhere"].items():
-        if (value := d.peek(name)) in values:
+        value = draft.peek(name)
+        if value in values:
             word = name if value is True else f"{name}: {value}"
-            raise _refusal(old.name, word, t("{name}'s training with `{word}` has no counterpart", old.name, word))
-    if d.peek("do_predict") == 1 and not d.peek("do_train"):
+            raise _refusal(tool, word, t("{name}'s training with `{word}` has no counterpart", tool, word))
+    if draft.peek("do_predict") == 1 and not draft.peek("do_train"):
         what = "this config predicts and trains nothing"
         raise UserError(what, fix="`preftune sample` answers prompts, and `preftune evaluate` measures.")
-    if d.has("export_dir", "peft_config.export_dir"):
+    if draft.has("export_dir", "peft_config.export_dir"):
         raise UserError("this config writes a model and trains nothing", fix="`preftune export` does that.")
-    kind = next(
-        (word for name, word in (("process_reward_model", "prm"), ("reward_model", "rm")) if d.peek(name) is True), ""
-    )
-    said = [str(value) for name in _WORDS if (value := d.peek(name)) is not None]
-    word = str(chosen or kind or old.job or next(iter(said), ""))
-    job = _JOBS.get(word) if word else _of_file(d)
-    if word and job is None:
-        raise _refusal(old.name, word, t("{name}'s training `{word}` has no counterpart", old.name, word))
-    if job is None:
+
+
+def _find_reward_stage(draft: Draft) -> str:
+    """Return "prm" or "rm" if a flag selects reward model training, otherwise ""."""
+    if draft.peek("process_reward_model") is True:
+        return "prm"
+    if draft.peek("reward_model") is True:
+        return "rm"
+    return ""
+
+
+def _find_base_method(draft: Draft, preferred: str) -> str:
+    """Return the method named by `preferred`, the command, a stage setting or the file name, in that order."""
+    old = draft.old
+    stages = [str(value) for value in map(draft.peek, _WORDS) if value is not None]
+    word = str(preferred or old.job or next(iter(stages), ""))
+    if word:
+        if word not in _JOBS:
+            raise _refusal(old.name, word, t("{name}'s training `{word}` has no counterpart", old.name, word))
+        return _JOBS[word]
+    method = _of_file(draft)
+    if method is None:
         what = "the settings do not say which kind of training it is"
-        what = t("the name `{file}` does not say which kind of training it is", old.file) if old.file else what
+        if old.file:
+            what = t("the name `{file}` does not say which kind of training it is", old.file)
         raise UserError(what, fix="Say it, for instance --method dpo.")
-    if job == "grpo" and not chosen and (estimator := d.peek("advantage_estimator")):  # ms-swift calls them all GRPO
-        job = _JOBS.get(str(estimator), job)
-    job = _by_loss(d, job)
-    if job == "grpo" and str(d.peek("importance_sampling_level") or "token").startswith("sequence"):
-        job = "gspo"
-    if job == "dpo" and (d.peek("label_smoothing", "dpo_label_smoothing") or 0) > 0:
-        job = "cdpo"
-    if job == "dpo" and d.peek("ipo"):
-        job = "ipo"
-    deciding = (
-        *_WORDS,
-        "process_reward_model",
-        "importance_sampling_level",
-        "ipo",
-        *(["reward_model"] if kind else []),
-    )
-    d.choose(job)
-    if "method.loss_average" not in d.rows or old.tool in ("verl", "OpenRLHF online"):  # elsewhere it is that too
-        deciding = (*deciding, "loss_type", "dpo_loss_type")
-    d.claim(*deciding)
-    d.set("use", job)
+    return method
 
 
-def _of_file(d: Draft) -> str | None:
-    """What the name of the script or config says, or what is usual for such settings."""
-    old, name = d.old, d.old.file.lower()
-    if not _SOMETHING_ELSE.search(name) and (found := _IN_A_NAME.findall(name)):
-        return _JOBS[max(found, key=lambda word: (_JOBS[word] != "sft", len(word)))]
-    if old.tool == "axolotl" or (old.tool == "LLaMA-Factory" and not d.has("peft_config.name", "model_class")):
+def _refine_method(draft: Draft, method: str, chosen: str | None) -> str:
+    """Return the variant of `method` that the advantage estimator and the loss settings select."""
+    estimator = draft.peek("advantage_estimator")
+    if method == "grpo" and not chosen and estimator:  # ms-swift calls all of these GRPO
+        method = _JOBS.get(str(estimator), method)
+    method = _by_loss(draft, method)
+    if method == "grpo" and str(draft.peek("importance_sampling_level") or "token").startswith("sequence"):
+        return "gspo"
+    if method == "dpo" and (draft.peek("label_smoothing", "dpo_label_smoothing") or 0) > 0:
+        return "cdpo"
+    if method == "dpo" and draft.peek("ipo"):
+        return "ipo"
+    return method
+
+
+def _of_file(draft: Draft) -> str | None:
+    """Infer the method from the name of the script or config, or else from what is usual for such settings."""
+    old = draft.old
+    name = old.file.lower()
+    is_other_job = _SOMETHING_ELSE.search(name)
+    aliases = _IN_A_NAME.findall(name)
+    if aliases and not is_other_job:
+        return _JOBS[max(aliases, key=lambda alias: (_JOBS[alias] != "sft", len(alias)))]
+    if old.tool == "axolotl" or (old.tool == "LLaMA-Factory" and not draft.has("peft_config.name", "model_class")):
         return "sft"
-    return "grpo" if d.has("num_generations") and not _SOMETHING_ELSE.search(name) and old.tool == "TRL" else None
+    if draft.has("num_generations") and not is_other_job and old.tool == "TRL":
+        return "grpo"
+    return None
 
 
-def _by_loss(d: Draft, job: str) -> str:
-    old, names = d.old, ("loss_type", "dpo_loss_type") if job == "dpo" else ("loss_type",)
-    loss = d.peek(*names)
-    losses = [one for one in (loss if isinstance(loss, list) else [loss]) if isinstance(one, str)]
-    known = _LOSSES.get(job, {})
-    if job == "kto" and old.tool == "LLaMA-Factory":  # there the setting is for pairs alone
-        return job
-    if any(isinstance(old.settings[own], Computed) for own in d.written(*names)):
+def _by_loss(draft: Draft, method: str) -> str:
+    """Return the variant of `method` that the source's loss type selects."""
+    old = draft.old
+    names = ("loss_type", "dpo_loss_type") if method == "dpo" else ("loss_type",)
+    loss_types = draft.peek(*names)
+    if not isinstance(loss_types, list):
+        loss_types = [loss_types]
+    losses = [loss for loss in loss_types if isinstance(loss, str)]
+    known = _LOSSES.get(method, {})
+    if method == "kto" and old.tool == "LLaMA-Factory":  # its loss setting applies only to pairwise methods
+        return method
+    if any(isinstance(old.settings[setting], Computed) for setting in draft.written(*names)):
         raise UserError(
             t("only a run of the script knows its loss ({names})", names[0]), fix="Write the loss into the old file."
         )
-    if job not in _LOSSES or not losses:
-        return job
-    if unknown := [one for one in losses if one not in known]:
+    if method not in _LOSSES or not losses:
+        return method
+    unknown = [loss for loss in losses if loss not in known]
+    if unknown:
         what = t("the loss `{unknown}` of {name} does not exist here", unknown[0], old.name)
         raise UserError(what, fix=t("There are {known}.", ", ".join(known)))
-    if len(losses) > 1 + (SFT_LOSS in losses):
+    max_losses = 2 if SFT_LOSS in losses else 1
+    if len(losses) > max_losses:
         what = t("the losses {losses} cannot be added up here", ", ".join(losses))
         raise UserError(what, fix=t("One of them can stand beside {name}.", SFT_LOSS))
     return known[losses[0]]

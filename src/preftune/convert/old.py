@@ -1,4 +1,4 @@
-"""A training as another tool describes it: what is known of these tools (`tools.toml`), and which commands of a script train."""
+"""The source side of a conversion: the known tools (`tools.toml`), their configs, and their training commands."""
 
 from __future__ import annotations
 
@@ -18,106 +18,112 @@ from preftune.errors import UserError
 from preftune.language import t
 
 OWN_FILE = "rewards.py"
-"""Where the user puts functions that the old script has beside its training."""
+"""File into which the user moves the functions that the source script defines next to its training code."""
 OFF: tuple[object, ...] = (None, False, "", "none", "no", "null", 0, -1, [], {})
 
 
 @dataclass(frozen=True, slots=True)
 class Computed:
-    """A value that only the old script knows: code, or a shell variable without a value."""
+    """A value that is only known at run time: code, or an unset shell variable."""
 
     text: str
 
     @property
     def reason(self) -> str:
-        """Why it is not in the new config."""
+        """The reason why it is left out of the new config."""
         return t("its value is computed: {text}", self.text)
 
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """Another tool."""
+    """Another training framework, as described in `tools.toml`."""
 
     names: Mapping[str, str]
-    """Its own name of a setting: the one in `config/foreign.py`. The most exact names come first."""
+    """Maps its setting names to the canonical names in `config/foreign.py`, the most specific first."""
     sections: tuple[str, ...]
-    """What stands before names that are in that table as they are, the longest first."""
+    """Prefixes to strip from a setting to get its canonical name, the longest first."""
     defaults: Mapping[str, Any]
     jobs: Mapping[str, Mapping[str, Any]]
     marks: frozenset[str]
 
     def name(self, own: str) -> str:
-        """What the table calls one of its settings."""
-        inner = next((own.removeprefix(section) for section in self.sections if own.startswith(section)), own)
-        return self.names.get(own) or inner
+        """Return the canonical name of one of the tool's settings."""
+        stripped = next((own.removeprefix(section) for section in self.sections if own.startswith(section)), own)
+        return self.names.get(own) or stripped
 
 
 @cache
 def tools() -> Mapping[str, Tool]:
-    """All tools by name."""
-    read = tomllib.loads(Path(__file__).with_name("tools.toml").read_text(encoding="utf-8"))
-    made: dict[str, Tool] = {}
-    for name, table in read.items():
-        like = made.get(table.get("like", ""), Tool({}, (), {}, {}, frozenset()))
-        names = {own: ours for ours, owns in table.get("names", {}).items() for own in owns.split()}
-        names |= {own: ours for own, ours in like.names.items() if own not in names}
-        sections = (*sorted(table.get("sections", "").split(), key=len, reverse=True), *like.sections)
-        made[name] = Tool(
-            names, sections, table.get("defaults", {}), table.get("jobs", {}), frozenset(table.get("marks", "").split())
-        )
-    return made
+    """Load all known tools, by name."""
+    tables = tomllib.loads(Path(__file__).with_name("tools.toml").read_text(encoding="utf-8"))
+    loaded: dict[str, Tool] = {}
+    for name, table in tables.items():
+        parent = loaded.get(table.get("like", ""), Tool({}, (), {}, {}, frozenset()))
+        names = {}
+        for canonical, aliases in table.get("names", {}).items():
+            names.update(dict.fromkeys(aliases.split(), canonical))
+        for alias, canonical in parent.names.items():
+            names.setdefault(alias, canonical)
+        sections = (*sorted(table.get("sections", "").split(), key=len, reverse=True), *parent.sections)
+        marks = frozenset(table.get("marks", "").split())
+        loaded[name] = Tool(names, sections, table.get("defaults", {}), table.get("jobs", {}), marks)
+    return loaded
 
 
 def whose(settings: Collection[str]) -> str | None:
-    """The tool that has these settings, by those that only it has. None if there are none."""
+    """Identify the tool from the setting names that are unique to it. Returns None if there are none."""
     counts = {name: len(tool.marks.intersection(settings)) for name, tool in tools().items()}
     best = max(counts, key=lambda name: counts[name])
     return best if counts[best] else None
 
 
 def converted(tool: str) -> bool:
-    """Whether configs of a tool can be converted. Of the others only the marks are known."""
+    """Return whether a tool's configs can be converted. The other tools are only recognised."""
     return bool(tools()[tool].defaults)
 
 
 @dataclass
 class Old:
-    """The settings of another tool, by its own names."""
+    """Another tool's config, with that tool's setting names."""
 
     tool: str
     """Its name in `tools.toml`."""
     job: str = ""
-    """The tool's word for the kind of training, such as dpo or rm. Empty if the settings do not say."""
+    """The tool's name for the kind of training, such as dpo or rm. Empty if unknown."""
     file: str = ""
-    """Name of the script or config, which often says the kind too."""
+    """Name of the script or config, which often identifies the kind of training too."""
     settings: dict[str, Any] = field(default_factory=dict)
     gpus: int | None = None
-    """GPUs that the old command used, if it says so."""
+    """Number of GPUs in the source command, if it gives one."""
     data_changes: list[str] = field(default_factory=list)
-    """Methods by which the old script changed the rows of its data."""
+    """Dataset methods with which the source script transforms its rows."""
     others: list[str] = field(default_factory=list)
-    """More trainings in the same file, in a few words each."""
+    """Short descriptions of the other training jobs in the same file."""
 
     @property
     def name(self) -> str:
-        """The tool's name for people."""
+        """The tool's display name."""
         return self.tool.partition(" ")[0]
 
 
 def plain(text: Any) -> Any:
-    """The value that a word of a command line stands for: 1e-5 is a number, `true` is true, `[a, b]` a list."""
-    if not isinstance(text, str) or text in ("None", ""):
-        return None if text == "None" else text
+    """Parse a command-line word: 1e-5 is a number, `true` a boolean, `[a, b]` a list. Non-strings pass through."""
+    if not isinstance(text, str) or text == "":
+        return text
+    if text == "None":
+        return None
     if text in ("True", "False"):
         return text == "True"
     try:
         value = YAML(typ="safe", pure=True).load(text)
     except YAMLError:
         return text
-    return value if isinstance(value, bool | int | float | list | dict) or value is None else text
+    if value is None or isinstance(value, bool | int | float | list | dict):
+        return value
+    return text
 
 
-# --- the commands of a script ------------------------------------------------------------------------------------------------------------
+# --- training commands in a script ---
 
 ReadConfig = Callable[[str], dict[str, Any]]
 _PROCESSES = ("num_processes", "nproc_per_node", "num_gpus", "gpus")
@@ -131,76 +137,118 @@ _TRAININGS = {
     r"\S*\b(?:verl|recipe)[./]\S*?(sft_trainer|main_(?!gen|eval)\w+?)(?:_ray)?(?:\.py)?": "verl",
     r"trl (?!env|vllm-serve|skills|chat)([a-z_]+)": "TRL",
 }
-"""What one or two words of a command are: the tool. The group is the tool's word for the training."""
+"""Maps a pattern for one or two words of a command to the tool. The group captures the kind of training."""
 _OF_TRL = re.compile(
     r"sft|dpo|kto|grpo|rloo|reward_modeling|reward|ppo|orpo|cpo|prm|online_dpo|nash_md|gkd|sdpo|xpo|bco|gold"
 )
-"""The example scripts of TRL."""
+"""Names of TRL's example scripts."""
 
 
 def training_of(command: Command, read: ReadConfig, folder: Path) -> Old | None:
-    """The training that a command starts, or None. `read` gives the settings of a config file that the command names."""
-    words, variables = command.words, command.variables
+    """Parse a training command, or return None for any other command. `read` loads a config file that it names."""
+    words = command.words
     if "install" in words[:4]:
         return None
-    for place, word in enumerate(words):
-        both = f"{Path(word).name} {(*words[place + 1 : place + 2], '')[0]}"
+    for index, word in enumerate(words):
+        next_word = words[index + 1] if index + 1 < len(words) else ""
+        two_words = f"{Path(word).name} {next_word}"
         for pattern, tool in _TRAININGS.items():
-            if match := re.fullmatch(pattern, both) or re.fullmatch(pattern, word):
-                job = next(filter(None, match.groups()))
-                job = {"train": "", "rlhf": "", "sft_trainer": "sft"}.get(job, job if tool != "verl" else "")
-                return _read(Old(tool, job), words, place, place + 1 + (match[0] == both), variables, read)
+            match = re.fullmatch(pattern, two_words) or re.fullmatch(pattern, word)
+            if match:
+                length = 2 if match[0] == two_words else 1
+                old = Old(tool, _extract_job(match, tool))
+                return _read(old, words, index, index + length, command.variables, read)
         if word.endswith(".py"):
-            old = _read(Old("", file=Path(word).stem), words, place, place + 1, variables, read)
-            trl = _OF_TRL.fullmatch(old.file) or any(_imports_trl(base / word) for base in (Path(), folder))
-            old.tool = whose([*words[:place], *old.settings]) or ("TRL" if trl else "")
-            if old.tool == "TRL" and _OF_TRL.fullmatch(old.file):
-                old.job = old.file
-            if old.tool and not converted(old.tool):
-                raise UserError(t("this is a command of {tool}, which is not converted", old.tool))
-            return old if old.tool else None
+            return _parse_script_command(command, index, read, folder)
     return None
 
 
+def _extract_job(match: re.Match[str], tool: str) -> str:
+    """Return the kind of training that a matched entry point names, or "" for a generic entry point."""
+    job = next(filter(None, match.groups()))
+    if job == "sft_trainer":
+        return "sft"
+    if job in ("train", "rlhf") or tool == "verl":
+        return ""
+    return job
+
+
+def _parse_script_command(command: Command, index: int, read: ReadConfig, folder: Path) -> Old | None:
+    """Parse a command whose word at `index` is a Python script, identifying the tool by its settings or imports."""
+    words = command.words
+    script = words[index]
+    old = _read(Old("", file=Path(script).stem), words, index, index + 1, command.variables, read)
+    uses_trl = _OF_TRL.fullmatch(old.file) or any(_imports_trl(base / script) for base in (Path(), folder))
+    old.tool = whose([*words[:index], *old.settings]) or ""
+    if not old.tool and uses_trl:
+        old.tool = "TRL"
+    if not old.tool:
+        return None
+    if old.tool == "TRL" and _OF_TRL.fullmatch(old.file):
+        old.job = old.file
+    if not converted(old.tool):
+        raise UserError(t("this is a command of {tool}, which is not converted", old.tool))
+    return old
+
+
 def _imports_trl(script: Path) -> bool:
-    return script.is_file() and bool(
-        re.search(r"^\s*(from|import) trl\b", script.read_text(errors="replace"), re.MULTILINE)
-    )
+    if not script.is_file():
+        return False
+    return bool(re.search(r"^\s*(from|import) trl\b", script.read_text(errors="replace"), re.MULTILINE))
 
 
 def _read(
-    old: Old, words: Sequence[str], place: int, start: int, variables: Mapping[str, str], read: ReadConfig
+    old: Old,
+    words: Sequence[str],
+    entry_point: int,
+    first_argument: int,
+    variables: Mapping[str, str],
+    read: ReadConfig,
 ) -> Old:
-    """Fill in the settings of a training: those of its config files, then those of its command."""
-    launcher, _ = _arguments(words[:place])
-    settings, rest = _arguments(words[start:])
-    counts = [_count(settings.pop(name, launcher.get(name))) for name in _PROCESSES] + [
-        _count(variables.get("NPROC_PER_NODE"))
-    ]
-    gpus = next(filter(None, counts), None)
-    nodes = [_count(settings.pop(name, launcher.get(name))) for name in _MACHINES] + [_count(variables.get("NNODES"))]
-    if gpus is not None and not counts[0]:  # accelerate's num_processes counts those of all machines
-        gpus *= next(filter(None, nodes), 1)
-    if gpus is None and old.tool == "LLaMA-Factory" and (visible := variables.get("CUDA_VISIBLE_DEVICES")):
-        gpus = len(visible.split(","))  # it starts a process for each
-    for name in ("config", "config_file", "", *rest):
+    """Fill in `old` from a command's config files and arguments. Arguments override files."""
+    launcher, _ = _arguments(words[:entry_point])
+    settings, positional = _arguments(words[first_argument:])
+    old.gpus = _pop_gpu_count(old.tool, settings, launcher, variables)
+    for name in ("config", "config_file", "", *positional):
         file = settings.get(name) if name in ("config", "config_file") else name
         if isinstance(file, str) and file.endswith((".yaml", ".yml", ".json")):
             settings.pop(name, None)
-            settings, old.file = read(file) | settings, Path(file).stem if old.tool or not old.file else old.file
-    hub = {"ms-swift": ("USE_HF", "use_hf"), "LLaMA-Factory": ("USE_MODELSCOPE_HUB", "use_modelscope")}.get(old.tool)
-    if hub and variables.get(hub[0], "0") not in ("0", "false", "False"):
-        settings[hub[1]] = True
-    old.settings, old.gpus = settings, gpus
+            settings = read(file) | settings
+            if old.tool or not old.file:
+                old.file = Path(file).stem
+    hub_switches = {"ms-swift": ("USE_HF", "use_hf"), "LLaMA-Factory": ("USE_MODELSCOPE_HUB", "use_modelscope")}
+    if old.tool in hub_switches:
+        variable, setting = hub_switches[old.tool]
+        if variables.get(variable, "0") not in ("0", "false", "False"):
+            settings[setting] = True
+    old.settings = settings
     if old.tool == "OpenRLHF" and old.job.startswith("ppo"):
-        old.tool, old.job = "OpenRLHF online", ""
+        old.tool = "OpenRLHF online"
+        old.job = ""
     if old.tool == "verl" and old.job:
         old.tool = "verl sft"
     return old
 
 
+def _pop_gpu_count(
+    tool: str, settings: dict[str, Any], launcher: Mapping[str, Any], variables: Mapping[str, str]
+) -> int | None:
+    """Return the total number of GPUs, if known, and remove the settings that give it from `settings`."""
+    processes = [_count(settings.pop(name, launcher.get(name))) for name in _PROCESSES]
+    processes.append(_count(variables.get("NPROC_PER_NODE")))
+    nodes = [_count(settings.pop(name, launcher.get(name))) for name in _MACHINES]
+    nodes.append(_count(variables.get("NNODES")))
+    gpus = next(filter(None, processes), None)
+    if gpus is not None and not processes[0]:  # accelerate's num_processes already covers all machines
+        gpus *= next(filter(None, nodes), 1)
+    visible = variables.get("CUDA_VISIBLE_DEVICES")
+    if gpus is None and tool == "LLaMA-Factory" and visible:
+        gpus = len(visible.split(","))  # it starts one process per visible GPU
+    return gpus
+
+
 def _count(value: Any) -> int | None:
-    """A number of GPUs, also where they are listed: 0,1,2."""
+    """Parse a number of GPUs or nodes, which may also be given as a list of ids: 0,1,2."""
     if isinstance(value, str) and re.fullmatch(r"\d+(,\d+)+", value):
         return len(value.split(","))
     value = plain(value)
@@ -208,25 +256,39 @@ def _count(value: Any) -> int | None:
 
 
 def _arguments(words: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
-    """Settings written `--key value`, `--key=value` or `key=value`, and the other words. Several values are a list."""
+    """Split words into settings (`--key value`, `--key=value`, `key=value`) and positional arguments.
+
+    An option followed by several values becomes a list.
+    """
     settings: dict[str, Any] = {}
-    rest: list[str] = []
-    name = ""
+    positional: list[str] = []
+    open_option = ""
     for word in words:
         key, equals, value = word.partition("=")
         if word.startswith("--") and len(word) > 2 and not re.search(r"\s", key):
-            name = "" if equals else key[2:].replace("-", "_")
-            settings[key[2:].replace("-", "_")] = _value(value) if equals else True
-        elif name:
-            before = settings[name]
-            settings[name] = (
-                _value(word) if before is True else [*(before if isinstance(before, list) else [before]), _value(word)]
-            )
+            name = key[2:].replace("-", "_")
+            if equals:
+                settings[name] = _value(value)
+                open_option = ""
+            else:
+                settings[name] = True
+                open_option = name
+        elif open_option:
+            settings[open_option] = _append_value(settings[open_option], _value(word))
         elif equals and re.fullmatch(r"\+{0,2}[\w.]+", key) and not os.path.exists(word):
             settings[key.lstrip("+")] = _value(value)
         else:
-            rest.append(word)
-    return settings, rest
+            positional.append(word)
+    return settings, positional
+
+
+def _append_value(previous: Any, value: Any) -> Any:
+    """Add a value to an option. `previous` is True while the option is still a bare flag."""
+    if previous is True:
+        return value
+    if isinstance(previous, list):
+        return [*previous, value]
+    return [previous, value]
 
 
 def _value(word: str) -> Any:

@@ -1,4 +1,4 @@
-"""Read a script that uses TRL's trainers from its syntax tree. The script is never run."""
+"""Extract the settings of a TRL training script by static analysis of its syntax tree. The script is never run."""
 
 from __future__ import annotations
 
@@ -14,66 +14,97 @@ from preftune.language import t
 _PEFT = {"r": "lora_r", "target_modules": "lora_target_modules"}
 _OF_PEFT = {"lora_r": 8, "lora_alpha": 8, "lora_dropout": 0.0}
 _OF_UNSLOTH = {"lora_r": 16, "lora_alpha": 16, "lora_dropout": 0.0, "lora_target_modules": "all-linear"}
-"""What these do where a script says nothing."""
+"""Defaults that apply if the script does not set them."""
 _MADE = re.compile(r"(?!Patch)(\w+?)(Trainer|Config|TrainingArguments)")
 _JOBS = {"Unsloth": "sft", "PRM": "prm", "": "sft"}
-"""Kinds of trainers whose name is not that of the training."""
+"""Trainer name prefixes that differ from the name of the method."""
 _OTHER_CONFIGS = ("Lora", "Model", "BitsAndBytes", "Script", "Auto")
 _IN_ITS_OWN_CALL = ("args", "processing_class", "tokenizer", "peft_config", "quantization_config")
-"""Arguments of a trainer that are objects; their settings are read where these are made."""
+"""Trainer arguments that are objects; their settings are read from the calls that construct them."""
 _SAME_ROWS = ("shuffle", "remove_columns", "train_test_split")
-"""Methods of a data set that change no row."""
+"""Dataset methods that do not transform rows."""
 _FARTHEST = 50
-"""Steps from an expression back to its data set. A name may stand for itself: `rows = rows.map(...)`."""
+"""Maximum steps when tracing an expression to its dataset. A name may refer to itself: `rows = rows.map(...)`."""
 
 
 def old_of(text: str, name: str, method: str | None = None) -> Old:
-    """The settings that the script gives to its config and its trainer: that of `method`, or the first. Raises UserError without one."""
+    """Return the settings of the script's trainer for `method`, or of its first. Raises UserError if it has none."""
     try:
         tree = ast.parse(text)
     except SyntaxError as error:
         raise UserError(t("this is not valid Python: {error}", error.msg), where=f"{name}:{error.lineno}") from None
     script = _Script(tree, name)
-    made = [(match[1], match[2], call) for call in script.calls if (match := _MADE.fullmatch(_called(call)))]
-    kinds = {kind: call for kind, what, call in reversed(made) if what == "Trainer"}
-    kinds = kinds or {kind: call for kind, what, call in reversed(made) if kind not in _OTHER_CONFIGS}
-    if not kinds:
+    constructors = _find_constructors(script)
+    # The first call of each kind of trainer or, without any trainer, of each kind of config.
+    calls = {kind: call for kind, suffix, call in reversed(constructors) if suffix == "Trainer"}
+    if not calls:
+        calls = {kind: call for kind, _, call in reversed(constructors) if kind not in _OTHER_CONFIGS}
+    if not calls:
         raise UserError(
             "there is no trainer of TRL in this script",
             where=name,
             fix="Give the file that makes a DPOConfig or the like.",
         )
-    job, *others = sorted(kinds, key=lambda kind: (_JOBS.get(kind, kind.lower()) != method, kinds[kind].lineno))
+    job, *others = sorted(calls, key=lambda kind: (_JOBS.get(kind, kind.lower()) != method, calls[kind].lineno))
     old = Old("TRL", _JOBS.get(job, job.lower()), others=[f"{other}Trainer" for other in others])
-    adapts = not others or any(word.arg == "peft_config" for word in kinds[job].keywords)
-    for kind, what, call in made:
-        if kind == job and what != "Trainer":
+    for kind, suffix, call in constructors:
+        if kind == job and suffix != "Trainer":
             old.settings |= script.keywords(call)
-    for call in script.calls:
-        given = script.keywords(call)
-        unsloth = _called(call) == "get_peft_model" and call.keywords  # it takes the settings itself
-        if (_called(call) == "LoraConfig" and adapts) or unsloth:
-            own = _OF_UNSLOTH if unsloth else _OF_PEFT
-            old.settings |= {"use_peft": True} | own | {_PEFT.get(key, key): value for key, value in given.items()}
-        elif _called(call) in ("BitsAndBytesConfig", "from_pretrained"):
-            old.settings |= {key: value for key, value in given.items() if key in ("load_in_4bit", "load_in_8bit")}
-    old.settings |= script.trainer(kinds[job]) if _called(kinds[job]).endswith("Trainer") else {}
+    lora_applies = not others or any(keyword.arg == "peft_config" for keyword in calls[job].keywords)
+    old.settings |= _read_peft_settings(script, lora_applies)
+    if _called(calls[job]).endswith("Trainer"):
+        old.settings |= script.trainer(calls[job])
     old.data_changes = sorted(script.data_changes)
     return old
 
 
+def _find_constructors(script: _Script) -> list[tuple[str, str, ast.Call]]:
+    """Return each call that constructs a trainer or config, with its name in two parts: ("DPO", "Trainer", call)."""
+    constructors = []
+    for call in script.calls:
+        match = _MADE.fullmatch(_called(call))
+        if match:
+            constructors.append((match[1], match[2], call))
+    return constructors
+
+
+def _read_peft_settings(script: _Script, lora_applies: bool) -> dict[str, Any]:
+    """Return the script's LoRA and quantization settings. A `LoraConfig` counts only if `lora_applies`."""
+    settings: dict[str, Any] = {}
+    for call in script.calls:
+        arguments = script.keywords(call)
+        callee = _called(call)
+        is_unsloth = callee == "get_peft_model" and call.keywords  # Unsloth's version takes the settings directly
+        if (callee == "LoraConfig" and lora_applies) or is_unsloth:
+            settings["use_peft"] = True
+            settings |= _OF_UNSLOTH if is_unsloth else _OF_PEFT
+            settings |= {_PEFT.get(key, key): value for key, value in arguments.items()}
+        elif callee in ("BitsAndBytesConfig", "from_pretrained"):
+            settings |= {key: value for key, value in arguments.items() if key in ("load_in_4bit", "load_in_8bit")}
+    return settings
+
+
 def _called(call: ast.Call) -> str:
-    return (
-        call.func.attr
-        if isinstance(call.func, ast.Attribute)
-        else call.func.id
-        if isinstance(call.func, ast.Name)
-        else ""
-    )
+    """Return the name of the called function or method, or "" for any other callee."""
+    if isinstance(call.func, ast.Attribute):
+        return call.func.attr
+    if isinstance(call.func, ast.Name):
+        return call.func.id
+    return ""
+
+
+def _trains_on_import(tree: ast.Module) -> bool:
+    """Return whether the script calls `train` at the top level, outside any function, class or `if`."""
+    for statement in tree.body:
+        if isinstance(statement, ast.FunctionDef | ast.ClassDef | ast.If):
+            continue
+        if any(isinstance(node, ast.Call) and _called(node) == "train" for node in ast.walk(statement)):
+            return True
+    return False
 
 
 class _Script:
-    """A script's calls, and what its names stand for."""
+    """A parsed script: its calls, and the expressions assigned to its variables."""
 
     def __init__(self, tree: ast.Module, name: str) -> None:
         self.name = name
@@ -83,20 +114,15 @@ class _Script:
             for node in ast.walk(tree)
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
         }
-        run = [
-            node
-            for part in tree.body
-            if not isinstance(part, ast.FunctionDef | ast.ClassDef | ast.If)
-            for node in ast.walk(part)
-        ]
-        self.trains_on_import = any(isinstance(node, ast.Call) and _called(node) == "train" for node in run)
+        self.trains_on_import = _trains_on_import(tree)
         self.names: dict[str, ast.expr] = {}
-        self.later: dict[str, list[ast.expr]] = {}
-        """What a name was set to after that."""
+        """The first expression assigned to each variable."""
+        self.reassignments: dict[str, list[ast.expr]] = {}
+        """The expressions assigned to each variable after that."""
         self.attributes: dict[str, dict[str, ast.expr]] = {}
-        """By the name of an object: what the script set in it."""
+        """Attribute assignments, by variable name."""
         self.data_changes: set[str] = set()
-        """Methods that change the rows of a trainer's data."""
+        """Methods that transform the rows of a trainer's dataset."""
         for node in ast.walk(tree):
             if isinstance(node, ast.Assign) and len(node.targets) == 1:
                 self._assign(node.targets[0], node.value)
@@ -104,16 +130,19 @@ class _Script:
     def _assign(self, target: ast.expr, value: ast.expr) -> None:
         if isinstance(target, ast.Name):
             if self.names.setdefault(target.id, value) is not value:
-                self.later.setdefault(target.id, []).append(value)
+                self.reassignments.setdefault(target.id, []).append(value)
         elif isinstance(target, ast.Tuple):
-            parts = [ast.Subscript(value, ast.Constant(n), ast.Load()) for n in range(len(target.elts))]
-            for name, part in zip(target.elts, value.elts if isinstance(value, ast.Tuple) else parts, strict=False):
-                self._assign(name, part)
+            if isinstance(value, ast.Tuple):
+                items = value.elts
+            else:
+                items = [ast.Subscript(value, ast.Constant(index), ast.Load()) for index in range(len(target.elts))]
+            for name, item in zip(target.elts, items, strict=False):
+                self._assign(name, item)
         elif isinstance(target, ast.Attribute) and isinstance(target.value, ast.Name):
             self.attributes.setdefault(target.value.id, {})[target.attr] = value
 
     def meaning(self, node: ast.expr) -> ast.expr:
-        """What a name was first set to; anything else as it is."""
+        """Resolve a variable to the first expression assigned to it. Other expressions are returned unchanged."""
         for _ in range(9):
             if not isinstance(node, ast.Name) or node.id not in self.names:
                 break
@@ -121,15 +150,13 @@ class _Script:
         return node
 
     def value(self, node: ast.expr) -> Any:
-        """The plain value of an expression, or its code."""
+        """Evaluate a constant expression. Anything else is returned as source code, marked as a run-time value."""
         node = self.meaning(node)
         if isinstance(node, ast.BinOp) and type(node.op) in SUMS:
-            left, right = self.value(node.left), self.value(node.right)
-            if (
-                isinstance(left, int | float)
-                and isinstance(right, int | float)
-                and (right or type(node.op) not in (ast.Div, ast.FloorDiv))
-            ):
+            left = self.value(node.left)
+            right = self.value(node.right)
+            divides_by_zero = not right and type(node.op) in (ast.Div, ast.FloorDiv)
+            if isinstance(left, int | float) and isinstance(right, int | float) and not divides_by_zero:
                 return SUMS[type(node.op)](left, right)
         if isinstance(node, ast.List | ast.Tuple):
             return [self.value(item) for item in node.elts]
@@ -141,93 +168,128 @@ class _Script:
             return Computed(ast.unparse(node))
 
     def keywords(self, call: ast.Call) -> dict[str, Any]:
-        """The arguments by name; `**more` is one whose value only the script knows."""
-        named = {word.arg: self.value(word.value) for word in call.keywords if word.arg}
-        return named | {
-            f"**{code}": Computed(code) for code in (ast.unparse(word.value) for word in call.keywords if not word.arg)
-        }
+        """Return a call's keyword arguments. `**kwargs` counts as one argument with a run-time value."""
+        arguments = {keyword.arg: self.value(keyword.value) for keyword in call.keywords if keyword.arg}
+        for keyword in call.keywords:
+            if not keyword.arg:
+                code = ast.unparse(keyword.value)
+                arguments[f"**{code}"] = Computed(code)
+        return arguments
 
     def trainer(self, call: ast.Call) -> dict[str, Any]:
-        """What a trainer gets beside its config, and what the script changes in that."""
-        given = {word.arg: word.value for word in call.keywords if word.arg}
+        """Return the settings in a trainer call: those of its config, then its other arguments."""
+        arguments = {keyword.arg: keyword.value for keyword in call.keywords if keyword.arg}
         if call.args:
-            given.setdefault("model", call.args[0])
+            arguments.setdefault("model", call.args[0])
         settings: dict[str, Any] = {}
-        if (config := given.get("args")) is not None:
-            made, changed = (
-                self.meaning(config),
-                self.attributes.get(config.id, {}) if isinstance(config, ast.Name) else {},
-            )
-            settings |= self.keywords(made) if isinstance(made, ast.Call) else {}
-            settings |= {name: self.value(node) for name, node in changed.items()}
-        for name, node in given.items():
-            if name in _IN_ITS_OWN_CALL:
-                continue
-            if name in ("model", "ref_model"):
-                settings["model_name_or_path" if name == "model" else name] = self._model(node)
-            elif name in ("train_dataset", "eval_dataset"):
-                settings |= self._data(node, "dataset_name" if name == "train_dataset" else name)
-            elif name in ("reward_funcs", "tools"):
-                several = self.meaning(node)
-                settings[name] = [
-                    self._own(item) for item in (several.elts if isinstance(several, ast.List | ast.Tuple) else [node])
-                ]
-            elif name == "environment_factory":
-                settings["environment"] = self._own(node)
-                if "reward_funcs" not in given:
-                    settings["reward_funcs"] = "environment"
-            else:
-                value = self.value(node)
-                settings[name] = Computed(ast.unparse(node)) if isinstance(value, list) else value
+        if "args" in arguments:
+            settings |= self._read_config(arguments["args"])
+        for name, node in arguments.items():
+            if name not in _IN_ITS_OWN_CALL:
+                settings |= self._read_trainer_argument(name, node)
+            if name == "environment_factory" and "reward_funcs" not in arguments:
+                settings["reward_funcs"] = "environment"
         return settings
 
-    def _model(self, node: ast.expr) -> Any:
+    def _read_config(self, config: ast.expr) -> dict[str, Any]:
+        """Return the constructor arguments of a config object, overridden by assignments to its attributes."""
+        settings: dict[str, Any] = {}
+        constructor = self.meaning(config)
+        if isinstance(constructor, ast.Call):
+            settings |= self.keywords(constructor)
+        if isinstance(config, ast.Name):
+            settings |= {name: self.value(node) for name, node in self.attributes.get(config.id, {}).items()}
+        return settings
+
+    def _read_trainer_argument(self, name: str, node: ast.expr) -> dict[str, Any]:
+        if name == "model":
+            return {"model_name_or_path": self._resolve_model(node)}
+        if name == "ref_model":
+            return {name: self._resolve_model(node)}
+        if name == "train_dataset":
+            return self._resolve_dataset(node, "dataset_name")
+        if name == "eval_dataset":
+            return self._resolve_dataset(node, name)
+        if name in ("reward_funcs", "tools"):
+            resolved = self.meaning(node)
+            items = resolved.elts if isinstance(resolved, ast.List | ast.Tuple) else [node]
+            return {name: [self._resolve_callable(item) for item in items]}
+        if name == "environment_factory":
+            return {"environment": self._resolve_callable(node)}
+        value = self.value(node)
+        if isinstance(value, list):
+            value = Computed(ast.unparse(node))
+        return {name: value}
+
+    def _resolve_model(self, node: ast.expr) -> Any:
+        """Return the name or path that a model expression loads."""
         node = self.meaning(node)
         if isinstance(node, ast.Subscript):  # model, tokenizer = ...
-            return self._model(node.value)
+            return self._resolve_model(node.value)
         if isinstance(node, ast.Call) and _called(node) == "from_pretrained":
-            named = [
-                word.value for word in node.keywords if word.arg in ("model_name", "pretrained_model_name_or_path")
-            ]
-            return self._model([*node.args, *named][0]) if node.args or named else self.value(node)
+            path_keywords = ("model_name", "pretrained_model_name_or_path")
+            candidates = node.args + [keyword.value for keyword in node.keywords if keyword.arg in path_keywords]
+            if candidates:
+                return self._resolve_model(candidates[0])
         return self.value(node)
 
-    def _own(self, node: ast.expr) -> Any:
-        """The word for a function or class of the script, or for what it imports."""
-        if isinstance(node, ast.Name) and (node.id in self.defined or isinstance(self.names.get(node.id), ast.Dict)):
-            return f"{OWN_FILE if self.trains_on_import else self.name}:{node.id}"
-        return node.id if isinstance(node, ast.Name) and node.id not in self.names else self._model(node)
+    def _resolve_callable(self, node: ast.expr) -> Any:
+        """Return `file:name` for a function or class that the script defines, or the name of an imported one."""
+        if isinstance(node, ast.Name):
+            if node.id in self.defined or isinstance(self.names.get(node.id), ast.Dict):
+                file = OWN_FILE if self.trains_on_import else self.name
+                return f"{file}:{node.id}"
+            if node.id not in self.names:
+                return node.id
+        return self._resolve_model(node)
 
-    def _data(self, node: ast.expr, name: str) -> dict[str, Any]:
-        """The data set of a trainer's argument `name`, from the call of `load_dataset` that the expression begins with."""
-        written, split, calls = node, "", dict[str, ast.Call]()
+    def _resolve_dataset(self, expression: ast.expr, name: str) -> dict[str, Any]:
+        """Trace a dataset expression back to its `load_dataset` call, and return it as the setting `name`."""
+        node = expression
+        split = ""
+        calls: dict[str, ast.Call] = {}
         for _ in range(_FARTHEST):
             if isinstance(node, ast.Name) and node.id in self.names:
-                calls |= {_called(one): one for one in self.later.get(node.id, ()) if isinstance(one, ast.Call)}
+                reassigned = self.reassignments.get(node.id, ())
+                calls |= {_called(value): value for value in reassigned if isinstance(value, ast.Call)}
                 node = self.names[node.id]
             elif isinstance(node, ast.Subscript):  # dataset["train"]
-                split, node = split or str(self.value(node.slice)), node.value
+                split = split or str(self.value(node.slice))
+                node = node.value
             elif isinstance(node, ast.Call) and _called(node) == "load_dataset":
                 self.data_changes |= calls.keys() - {*_SAME_ROWS}
-                if name == "eval_dataset" and (halves := calls.get("train_test_split")):
-                    return {"test_size": self.keywords(halves).get("test_size", 0.25)}
-                return {name: self._loaded(node, "" if "train_test_split" in calls else split)}
+                if "train_test_split" not in calls:
+                    return {name: self._read_load_dataset(node, split)}
+                if name == "eval_dataset":
+                    return {"test_size": self.keywords(calls["train_test_split"]).get("test_size", 0.25)}
+                return {name: self._read_load_dataset(node, "")}
             elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):  # dataset.map(...)
-                calls[_called(node)], node = node, node.func.value
+                calls[_called(node)] = node
+                node = node.func.value
             else:
                 break
-        return {} if isinstance(node, ast.Constant) and node.value is None else {name: Computed(ast.unparse(written))}
+        if isinstance(node, ast.Constant) and node.value is None:
+            return {}
+        return {name: Computed(ast.unparse(expression))}
 
-    def _loaded(self, call: ast.Call, split: str) -> Any:
-        """`owner/name/config:split` or a file."""
-        options, words = self.keywords(call), [self.value(word) for word in call.args]
-        if files := options.get("data_files"):
+    def _read_load_dataset(self, call: ast.Call, split: str) -> Any:
+        """Return the dataset of a `load_dataset` call, as `owner/name/config:split` or as a file path."""
+        options = self.keywords(call)
+        positional = [self.value(argument) for argument in call.args]
+        files = options.get("data_files")
+        if files:
             return next(iter(files.values())) if isinstance(files, dict) else files
-        path = [*words[:2], *([options["name"]] if "name" in options else [])]
-        if not path or any(isinstance(word, Computed) for word in path):
+        parts = positional[:2]
+        if "name" in options:
+            parts.append(options["name"])
+        if not parts or any(isinstance(part, Computed) for part in parts):
             return Computed(ast.unparse(call))
-        loaded = options.get("split", "")
-        if isinstance(loaded, list):  # train, test = load_dataset(..., split=["train", "test"])
-            loaded, split = loaded[int(split) if split.isdigit() else 0], ""
-        split = split or str(loaded)
-        return "/".join(map(str, path)) + (f":{split}" if split not in ("", "train") else "")
+        loaded_split = options.get("split", "")
+        if isinstance(loaded_split, list):  # train, test = load_dataset(..., split=["train", "test"])
+            loaded_split = loaded_split[int(split) if split.isdigit() else 0]
+            split = ""
+        split = split or str(loaded_split)
+        path = "/".join(map(str, parts))
+        if split in ("", "train"):
+            return path
+        return f"{path}:{split}"

@@ -1,6 +1,7 @@
-"""The commands of a shell script with the values of their variables, as a shell would run them. Nothing is run.
+"""A static shell interpreter: list a script's commands with their variables expanded, without running anything.
 
-A value that only a run can know, such as `$(date)` or a variable that nobody set, stands in a word after the sign UNKNOWN.
+A value that is only known at run time, such as `$(date)` or an unset variable, stays in its word as source code,
+preceded by the marker `UNKNOWN`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import cache
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +24,7 @@ from preftune.text import read_text
 
 UNKNOWN = "\ue000"
 _BREAK, _QUOTED = "\x1f", "\x1e"
-"""Where an expanded word is divided, and a sign that keeps one which is empty."""
+"""Markers for word splitting: a boundary between words, and a quoted word that is kept even if it is empty."""
 _MOST_COMMANDS = 20_000
 _NUMBERS: dict[str, Callable[[int, int], bool]] = {
     "-eq": int.__eq__,
@@ -44,34 +46,42 @@ SUMS: dict[type[ast.operator], Callable[[Any, Any], Any]] = {
 
 @dataclass(frozen=True, slots=True)
 class Command:
+    """A simple command after expansion, with the variables that are set when it runs."""
+
     words: list[str]
     variables: dict[str, str]
 
 
 def code_in(word: str) -> str | None:
-    """The word as it stands in the script, if only a run can know its value."""
-    return word.replace(UNKNOWN, "").replace("\u00a0", " ") if UNKNOWN in word else None
+    """Return the word as written in the script if its value is only known at run time, otherwise None."""
+    if UNKNOWN not in word:
+        return None
+    return word.replace(UNKNOWN, "").replace("\u00a0", " ")
 
 
 class Script:
-    """A script that has been read to its end."""
+    """A shell script, interpreted on construction.
+
+    Handlers are looked up by tree-sitter node type: `_<type>` for statements and `_of_<type>` for expansions.
+    """
 
     def __init__(self, text: str, folder: Path) -> None:
         self.commands: list[Command] = []
         self.files: dict[str, str] = {}
-        """Files that the script writes itself, with `cat > NAME <<EOF`."""
+        """Files that the script writes with `cat > NAME <<EOF`."""
         self._folder = folder
         self._variables: dict[str, str | list[str]] = {"HOME": "~", "PWD": ".", "@": [], "*": [], "#": "0"}
         self._functions: dict[str, Node] = {}
         self._printed: list[str] | None = None
-        """What `$(...)` prints, while it is read."""
+        """Output captured so far by the `$(...)` being interpreted; None outside one."""
         self._depth = 0
         self.read(text)
 
     def read(self, text: str) -> bool | None:
+        """Interpret more shell code in the current state, and return its status."""
         return self._run(_parser().parse(text.replace("\r", "").encode()).root_node)
 
-    # ------------------------------------------------------------ statements: True if one succeeds, None if nobody knows
+    # --- statements: the status is True for success, False for failure, and None if unknown ---
 
     def _run(self, node: Node) -> bool | None:
         self._depth += 1
@@ -80,12 +90,14 @@ class Script:
                 "the script calls itself or repeats too much to be read", fix="Give the command that trains, in quotes."
             )
         try:
-            known = getattr(self, f"_{node.type}", None)
-            return known(node) if known else self._all(node.named_children)
+            handler = getattr(self, f"_{node.type}", None)
+            if handler:
+                return handler(node)
+            return self._run_all(node.named_children)
         finally:
             self._depth -= 1
 
-    def _all(self, nodes: Sequence[Node]) -> bool | None:
+    def _run_all(self, nodes: Sequence[Node]) -> bool | None:
         status: bool | None = True
         for node in nodes:
             status = self._run(node)
@@ -95,76 +107,90 @@ class Script:
         return True
 
     def _variable_assignment(self, node: Node) -> bool:
-        name, value = node.named_children[0], node.child_by_field_name("value")
-        old = self._variables.get(_text(name), [])
-        new: str | list[str] = (
-            "" if value is None else self._words(value) if value.type == "array" else self._value(value)
-        )
+        name = _text(node.named_children[0])
+        value_node = node.child_by_field_name("value")
+        previous = self._variables.get(name, [])
+        value: str | list[str]
+        if value_node is None:
+            value = ""
+        elif value_node.type == "array":
+            value = self._expand_words(value_node)
+        else:
+            value = self._expand_text(value_node)
         if any(child.type == "+=" for child in node.children):
-            new = [*([old] if isinstance(old, str) else old), *new] if isinstance(new, list) else f"{_first(old)}{new}"
-        self._variables[_text(name)] = new
+            if isinstance(value, list):
+                value = [*_as_list(previous), *value]
+            else:
+                value = f"{_first(previous)}{value}"
+        self._variables[name] = value
         return True
 
     def _list(self, node: Node) -> bool | None:
-        first, second = node.named_children[0], node.named_children[-1]
-        status, wanted = self._run(first), any(child.type == "&&" for child in node.children)
+        """Interpret `a && b` or `a || b`."""
+        second = node.named_children[-1]
+        status = self._run(node.named_children[0])
+        is_and = any(child.type == "&&" for child in node.children)
         if status is None and second.type == "variable_assignment":
-            return self._one_of([[second], []])
-        return self._run(second) if status in (wanted, None) else status
+            return self._run_branches([[second], []])
+        if status is None or status == is_and:
+            return self._run(second)
+        return status
 
     def _negated_command(self, node: Node) -> bool | None:
-        status = self._all(node.named_children)
-        return None if status is None else not status
+        return _negate(self._run_all(node.named_children))
 
     def _if_statement(self, node: Node) -> bool | None:
-        possible: list[list[Node]] = []
-        parts = [
-            [*node.children],
-            *([*child.children] for child in node.children if child.type in ("elif_clause", "else_clause")),
-        ]
-        for part in parts:
-            then = next((n for n, child in enumerate(part) if child.type == "then"), 0)
-            body = [
-                child for child in part[then:] if child.is_named and child.type not in ("elif_clause", "else_clause")
-            ]
-            status = self._all([child for child in part[:then] if child.is_named])
+        branches: list[list[Node]] = []
+        clause_types = ("elif_clause", "else_clause")
+        clauses = [node, *(child for child in node.children if child.type in clause_types)]
+        for clause in clauses:
+            children = clause.children
+            then = next((index for index, child in enumerate(children) if child.type == "then"), 0)
+            body = [child for child in children[then:] if child.is_named and child.type not in clause_types]
+            status = self._run_all([child for child in children[:then] if child.is_named])
             if status is not False:
-                possible.append(body)
+                branches.append(body)
             if status:
                 break
         else:
-            possible.append([])
-        return self._one_of(possible)
+            branches.append([])
+        return self._run_branches(branches)
 
     def _case_statement(self, node: Node) -> bool | None:
-        value = self._value(node.named_children[0])
-        possible = []
-        for item in (child for child in node.named_children if child.type == "case_item"):
-            end = next(n for n, child in enumerate(item.children) if child.type == ")")
-            patterns = [self._value(child) for child in item.children[:end] if child.is_named]
+        value = self._expand_text(node.named_children[0])
+        branches = []
+        for item in _children_of_type(node, "case_item"):
+            end = next(index for index, child in enumerate(item.children) if child.type == ")")
+            patterns = [self._expand_text(child) for child in item.children[:end] if child.is_named]
             if UNKNOWN in value or any(fnmatchcase(value, pattern) for pattern in patterns):
-                possible.append([child for child in item.children[end:] if child.is_named])
+                branches.append([child for child in item.children[end:] if child.is_named])
                 if UNKNOWN not in value:
                     break
-        return self._one_of(possible)
+        return self._run_branches(branches)
 
-    def _one_of(self, possible: list[list[Node]]) -> bool | None:
-        """Read all branches that may be the right one. A variable that they do not agree about is unknown afterwards."""
-        if len(possible) < 2:
-            return self._all(possible[0]) if possible else True
-        before, results = self._variables, []
-        for nodes in possible:
+    def _run_branches(self, branches: list[list[Node]]) -> bool | None:
+        """Interpret every branch that may be taken. Variables on which the branches disagree become unknown."""
+        if not branches:
+            return True
+        if len(branches) == 1:
+            return self._run_all(branches[0])
+        before = self._variables
+        results = []
+        for nodes in branches:
             self._variables = dict(before)
-            self._all(nodes)
+            self._run_all(nodes)
             results.append(self._variables)
-        names = dict.fromkeys(name for result in results for name in result)
-        same = {name: all(result.get(name) == results[0].get(name) for result in results) for name in names}
-        self._variables = {name: results[0][name] if same[name] else f"{UNKNOWN}${name}" for name in names}
+        self._variables = {}
+        for name in dict.fromkeys(chain.from_iterable(results)):
+            if all(result.get(name) == results[0].get(name) for result in results):
+                self._variables[name] = results[0][name]
+            else:
+                self._variables[name] = f"{UNKNOWN}${name}"
         return None
 
     def _for_statement(self, node: Node) -> bool | None:
         name, *values = [child for child in node.named_children if child.type != "do_group"]
-        for value in [word for child in values for word in self._words(child)]:
+        for value in self._expand_all(values):
             self._variables[_text(name)] = value
             self._run(node.named_children[-1])
         return True
@@ -175,200 +201,255 @@ class Script:
 
     def _redirected_statement(self, node: Node) -> bool | None:
         body, *redirects = node.named_children
-        here = next((self._here_document(child) for child in redirects if child.type == "heredoc_redirect"), None)
-        if here is not None and body.type == "command":
-            words = [word for child in body.named_children for word in self._words(child)]
+        heredoc = next((self._read_heredoc(child) for child in redirects if child.type == "heredoc_redirect"), None)
+        if heredoc is not None and body.type == "command":
+            words = self._expand_all(body.named_children)
             targets = [child for child in _inside(node) if child.type == "file_redirect"]
             if words[0] == "read":
-                self._variables[words[-1]] = here.strip()
+                self._variables[words[-1]] = heredoc.strip()
                 return True
             if words[0] == "cat" and targets:
-                self.files[self._value(targets[0].named_children[-1])] = here
+                self.files[self._expand_text(targets[0].named_children[-1])] = heredoc
                 return True
             if words[0] in ("bash", "sh"):
-                return self.read(here)
+                return self.read(heredoc)
         return self._run(body)
 
-    def _here_document(self, node: Node) -> str:
-        start, body = (
-            next(child for child in node.named_children if child.type == kind)
-            for kind in ("heredoc_start", "heredoc_body")
-        )
-        return _text(body) if _text(start)[0] in "'\"\\" else self._between(body, 0, 0).replace("\\\n", "")
+    def _read_heredoc(self, node: Node) -> str:
+        delimiter = next(_children_of_type(node, "heredoc_start"))
+        body = next(_children_of_type(node, "heredoc_body"))
+        if _text(delimiter)[0] in "'\"\\":  # a quoted delimiter disables expansion
+            return _text(body)
+        return self._interpolate(body, 0, 0).replace("\\\n", "")
 
     def _command(self, node: Node) -> bool | None:
-        given = [child for child in node.named_children if child.type == "variable_assignment"]
-        words = [word for child in node.named_children if child not in given for word in self._words(child)]
+        assignments = [*_children_of_type(node, "variable_assignment")]
+        words = self._expand_all([child for child in node.named_children if child not in assignments])
         before = dict(self._variables)
-        self._all(given)
+        self._run_all(assignments)
         variables = {name: _first(value) for name, value in self._variables.items()}
         if words:
-            self._variables = before
-        name, arguments = (words[0], words[1:]) if words else ("", [])
+            self._variables = before  # assignments before a command apply to that command only
+        name, *arguments = words or [""]
         if name in self._functions:
-            outer = self._variables["@"]
-            self._give(arguments)
-            status = self._run(self._functions[name])
-            self._give(outer)
-            return status
+            return self._call_function(name, arguments)
         if name == "shift":
-            self._give(self._variables["@"][int(arguments[0]) if arguments else 1 :])
-        if name in ("source", ".") and arguments and (self._folder / arguments[0]).is_file():
-            return self.read(read_text(self._folder / arguments[0]))
-        if name == "eval":
-            return self.read(" ".join(arguments))
-        for place, word in enumerate(words[:-1]):  # srun bash -c "..."
-            if word in ("-c", "-lc") and Path(words[place - 1]).name in ("bash", "sh"):
-                return self.read(words[place + 1])
+            count = int(arguments[0]) if arguments else 1
+            self._set_arguments(self._variables["@"][count:])
+        code = self._find_nested_code(name, arguments)
+        if code is not None:
+            return self.read(code)
         if name in ("true", ":", "false", "", "exit", "return", "cd", "set", "shift"):
             return name != "false"
-        if name in _PRINT and self._printed is not None:
-            self._printed.append(_PRINT[name](arguments))
-        elif name not in _PRINT:
-            self.commands.append(Command(words, variables))
-            return None if self._printed is None else False  # `$(try-it && echo yes || echo no)` is no
-        return True
+        if name in _PRINT:
+            if self._printed is not None:
+                self._printed.append(_PRINT[name](arguments))
+            return True
+        self.commands.append(Command(words, variables))
+        # Inside `$(...)` an external command counts as failed, so `$(try-it && echo yes || echo no)` gives "no".
+        return None if self._printed is None else False
 
-    def _give(self, arguments: str | list[str]) -> None:
+    def _call_function(self, name: str, arguments: list[str]) -> bool | None:
+        outer_arguments = self._variables["@"]
+        self._set_arguments(arguments)
+        status = self._run(self._functions[name])
+        self._set_arguments(outer_arguments)
+        return status
+
+    def _find_nested_code(self, name: str, arguments: list[str]) -> str | None:
+        """Return the shell code that a command runs through `source`, `eval` or `bash -c`, if any."""
+        if name in ("source", ".") and arguments and (self._folder / arguments[0]).is_file():
+            return read_text(self._folder / arguments[0])
+        if name == "eval":
+            return " ".join(arguments)
+        words = [name, *arguments]
+        for index, word in enumerate(words[:-1]):  # srun bash -c "..."
+            if word in ("-c", "-lc") and Path(words[index - 1]).name in ("bash", "sh"):
+                return words[index + 1]
+        return None
+
+    def _set_arguments(self, arguments: str | list[str]) -> None:
         """Set `$1`, `$2` ... and `$@`."""
         kept = {name: value for name, value in self._variables.items() if not name.isdigit()}
         self._variables = {**kept, "@": arguments, "*": arguments, "#": str(len(arguments))}
-        self._variables |= {str(place): word for place, word in enumerate(arguments, 1)}
+        self._variables |= {str(position): word for position, word in enumerate(arguments, 1)}
 
     def _test_command(self, node: Node) -> bool | None:
-        return self._test(node.named_children[0]) if node.named_children else False
+        if not node.named_children:
+            return False
+        return self._evaluate_test(node.named_children[0])
 
-    def _test(self, node: Node) -> bool | None:
-        inner = node.named_children
-        signs = [_text(child) for child in node.children if child.type == "test_operator" or not child.is_named]
+    def _evaluate_test(self, node: Node) -> bool | None:
+        operands = node.named_children
+        operators = [_text(child) for child in node.children if child.type == "test_operator" or not child.is_named]
         if node.type == "parenthesized_expression":
-            return self._test(inner[0])
+            return self._evaluate_test(operands[0])
         if node.type == "unary_expression":
-            if signs[0] == "!":
-                status = self._test(inner[-1])
-                return None if status is None else not status
-            value = self._set_text(inner[-1])
-            return (not value) == (signs[0] == "-z") if signs[0] in ("-z", "-n") and value is not None else None
-        if node.type == "binary_expression" and signs[0] in ("&&", "||", "-a", "-o"):
-            both = {self._test(inner[0]), self._test(inner[-1])}
-            decides = signs[0] in ("||", "-o")
-            return decides if decides in both else None if None in both else not decides
+            return self._evaluate_unary(operators[0], operands[-1])
         if node.type == "binary_expression":
-            left, right = self._set_text(inner[0]), self._set_text(inner[-1])
-            if left is None or right is None:
-                return None
-            if signs[0] in _NUMBERS:
-                return _NUMBERS[signs[0]](int(left), int(right)) if left.isdigit() and right.isdigit() else None
-            return fnmatchcase(left, right) == (signs[0] != "!=") if signs[0] in ("=", "==", "!=") else None
-        value = self._set_text(node)
+            if operators[0] in ("&&", "||", "-a", "-o"):
+                return self._evaluate_logical(operators[0], operands[0], operands[-1])
+            return self._evaluate_comparison(operators[0], operands[0], operands[-1])
+        value = self._expand_operand(node)
         return None if value is None else bool(value)
 
-    def _set_text(self, node: Node) -> str | None:
-        """The text for a comparison, where a variable that nobody set is empty. None if it is unknown."""
-        text = re.sub(rf"{UNKNOWN}\$\{{?\w+\}}?", "", self._value(node))
+    def _evaluate_unary(self, op: str, operand: Node) -> bool | None:
+        if op == "!":
+            return _negate(self._evaluate_test(operand))
+        value = self._expand_operand(operand)
+        if value is None:
+            return None
+        if op == "-z":
+            return not value
+        if op == "-n":
+            return bool(value)
+        return None
+
+    def _evaluate_logical(self, op: str, left: Node, right: Node) -> bool | None:
+        """Evaluate AND or OR in three-valued logic."""
+        results = {self._evaluate_test(left), self._evaluate_test(right)}
+        deciding_value = op in ("||", "-o")
+        if deciding_value in results:
+            return deciding_value
+        if None in results:
+            return None
+        return not deciding_value
+
+    def _evaluate_comparison(self, op: str, left_node: Node, right_node: Node) -> bool | None:
+        left = self._expand_operand(left_node)
+        right = self._expand_operand(right_node)
+        if left is None or right is None:
+            return None
+        if op in _NUMBERS and left.isdigit() and right.isdigit():
+            return _NUMBERS[op](int(left), int(right))
+        if op in ("=", "=="):
+            return fnmatchcase(left, right)
+        if op == "!=":
+            return not fnmatchcase(left, right)
+        return None
+
+    def _expand_operand(self, node: Node) -> str | None:
+        """Expand an operand of a test, in which unset variables are empty. Returns None if its value is unknown."""
+        text = re.sub(rf"{UNKNOWN}\$\{{?\w+\}}?", "", self._expand_text(node))
         return None if UNKNOWN in text else text
 
-    # ------------------------------------------------------------ words
+    # --- word expansion ---
 
-    def _words(self, node: Node) -> list[str]:
-        """What one word of the script becomes: no, one or several words."""
-        return [word.replace(_QUOTED, "") for word in self._expanded(node).split(_BREAK) if word]
+    def _expand_words(self, node: Node) -> list[str]:
+        """Expand one word of the script, with word splitting, into zero or more words."""
+        return [word.replace(_QUOTED, "") for word in self._expand(node).split(_BREAK) if word]
 
-    def _value(self, node: Node) -> str:
-        return self._expanded(node, quoted=True).replace(_BREAK, " ").replace(_QUOTED, "")
+    def _expand_all(self, nodes: Sequence[Node]) -> list[str]:
+        return [word for node in nodes for word in self._expand_words(node)]
 
-    def _expanded(self, node: Node, quoted: bool = False) -> str:
+    def _expand_text(self, node: Node) -> str:
+        """Expand one word of the script without word splitting."""
+        return self._expand(node, quoted=True).replace(_BREAK, " ").replace(_QUOTED, "")
+
+    def _expand(self, node: Node, quoted: bool = False) -> str:
+        """Expand a node to text that still contains the markers for word splitting."""
         text = _text(node)
         if node.type == "raw_string":
             return _QUOTED + text[1:-1]
         if node.type == "ansi_c_string":
             return _QUOTED + text[2:-1].replace("\\n", "\n").replace("\\t", "\t").replace("\\'", "'")
         if node.type == "string":
-            inner = re.sub(r'\\([$`"\\]|\n)', lambda match: match[1].strip("\n"), self._between(node, 1, 1))
-            array = _BREAK in inner or re.fullmatch(r'"\$(@|\{\w+\[@\]\})"', text)
-            return inner if array else _QUOTED + inner
+            inner = re.sub(r'\\([$`"\\]|\n)', lambda match: match[1].strip("\n"), self._interpolate(node, 1, 1))
+            is_array = _BREAK in inner or re.fullmatch(r'"\$(@|\{\w+\[@\]\})"', text)
+            return inner if is_array else _QUOTED + inner
         if node.type in ("array", "concatenation", "command_name"):
-            parts = [self._expanded(child, quoted) for child in node.named_children if child.type != "comment"]
-            return (_BREAK if node.type == "array" else "").join(parts)
+            parts = [self._expand(child, quoted) for child in node.named_children if child.type != "comment"]
+            separator = _BREAK if node.type == "array" else ""
+            return separator.join(parts)
         if node.type in ("simple_expansion", "expansion", "command_substitution", "arithmetic_expansion"):
             value = getattr(self, f"_of_{node.type}")(node)
-            words = [value] if isinstance(value, str) else value
             if not quoted:
-                words = [re.sub(r"[ \t\n]+", _BREAK, word) for word in words]
-            return (
-                _BREAK.join(words)
-                if isinstance(value, str) or not quoted
-                else _BREAK.join(_QUOTED + word for word in words)
-            )
+                return _BREAK.join(re.sub(r"[ \t\n]+", _BREAK, word) for word in _as_list(value))
+            if isinstance(value, str):
+                return value
+            return _BREAK.join(_QUOTED + word for word in value)
         return re.sub(r"\\(\n|.)", lambda match: match[1].strip("\n"), text)
 
-    def _between(self, node: Node, start: int, end: int) -> str:
-        """The text of a node with its expansions filled in, without so many characters at its ends."""
-        source, place, parts = node.text or b"", start, []
+    def _interpolate(self, node: Node, skip_start: int, skip_end: int) -> str:
+        """Return a node's text with its expansions substituted, without the given number of bytes at each end."""
+        source = node.text or b""
+        position = skip_start
+        parts = []
         for child in _expansions(node):
             text = _text(child)
-            space = text[: len(text) - len(text.lstrip())]  # the parser counts it to the expansion
-            parts += [
-                source[place : child.start_byte - node.start_byte].decode(),
-                space,
-                self._expanded(child, quoted=True),
-            ]
-            place = child.end_byte - node.start_byte
-        return "".join([*parts, source[place : len(source) - end].decode()])
+            parts.append(source[position : child.start_byte - node.start_byte].decode())
+            parts.append(text[: len(text) - len(text.lstrip())])  # the parser includes leading space in the expansion
+            parts.append(self._expand(child, quoted=True))
+            position = child.end_byte - node.start_byte
+        parts.append(source[position : len(source) - skip_end].decode())
+        return "".join(parts)
 
     def _of_simple_expansion(self, node: Node) -> str | list[str]:
         return self._variables.get(_text(node.named_children[0]), _unknown(_text(node)))
 
     def _of_expansion(self, node: Node) -> str | list[str]:
-        place = next(
-            n
-            for n, child in enumerate(node.children)
-            if child.type in ("variable_name", "special_variable_name", "subscript")
-        )
-        name, before = _text(node.children[place]), node.children[place - 1].type
-        sign = next((child.type for child in node.children[place + 1 :] if not child.is_named), "}")
-        rest = [self._value(child) for child in node.children[place + 1 :] if child.is_named]
+        """Expand `${name}`, `${#name}` or `${name<operator><operands>}`."""
+        children = node.children
+        name_types = ("variable_name", "special_variable_name", "subscript")
+        position = next(index for index, child in enumerate(children) if child.type in name_types)
+        name = _text(children[position])
+        op = next((child.type for child in children[position + 1 :] if not child.is_named), "}")
+        operands = [self._expand_text(child) for child in children[position + 1 :] if child.is_named]
+        value = self._look_up_variable(name)
+        if children[position - 1].type == "#":
+            return str(len(value or ""))
+        if op.strip(":") in ("-", "=", "+", "?") and op != ":":
+            value = self._apply_default(name, value, op, "".join(operands))
+        elif value is not None and op != "}":
+            value = _edit_string(_first(value), op, operands)
+        return _unknown(_text(node)) if value is None else value
+
+    def _look_up_variable(self, name: str) -> str | list[str] | None:
+        """Return the value of a variable, which may have a subscript, or None if it is unset."""
         value = self._variables.get(name, self._variables.get(re.sub(r"\[[@*\d]+\]$", "", name)))
-        if (index := re.search(r"\[(\d+)\]$", name)) and isinstance(value, list):
-            value = (value[int(index[1]) :] or [""])[0]
+        subscript = re.search(r"\[(\d+)\]$", name)
+        if subscript and isinstance(value, list):
+            value = _first(value[int(subscript[1]) :])
         if value is not None and not name.endswith(("[@]", "[*]")) and name not in "@*":
             value = _first(value)
-        if before == "#":
-            return str(len(value or ""))
-        if sign.strip(":") in ("-", "=", "+", "?") and sign != ":":
-            is_set = value is not None and not (sign[0] == ":" and value in ("", []))
-            if sign[-1] == "+":
-                return "".join(rest) if is_set else ""
-            if not is_set and sign[-1] != "?":
-                value = "".join(rest)
-                self._variables |= {name: value} if sign[-1] == "=" else {}
-            return _unknown(_text(node)) if value is None else value
-        if value is None or sign == "}":
-            return _unknown(_text(node)) if value is None else value
-        if sign in ("#", "##", "%", "%%") and rest:
-            return _trimmed(_first(value), sign, rest[0])
-        if sign in ("/", "//") and rest:
-            return _first(value).replace(rest[0], "".join(rest[1:]), -1 if sign == "//" else 1)
-        return _unknown(_text(node))
+        return value
+
+    def _apply_default(self, name: str, value: str | list[str] | None, op: str, word: str) -> str | list[str] | None:
+        """Apply `${name:-word}`, `:=`, `:+` or `:?`. With the colon, an empty value counts as unset."""
+        is_set = value is not None and not (op[0] == ":" and value in ("", []))
+        if op[-1] == "+":
+            return word if is_set else ""
+        if is_set or op[-1] == "?":
+            return value
+        if op[-1] == "=":
+            self._variables[name] = word
+        return word
 
     def _of_command_substitution(self, node: Node) -> str:
-        outer, self._printed = self._printed, []
-        commands = len(self.commands)
-        status, printed = self._all(node.named_children), self._printed
-        self._printed = outer
-        del self.commands[commands:]
-        return "\n".join(printed) if printed and status is not None else _unknown(_text(node))
+        outer_output = self._printed
+        self._printed = []
+        command_count = len(self.commands)
+        status = self._run_all(node.named_children)
+        output = self._printed
+        self._printed = outer_output
+        del self.commands[command_count:]
+        if output and status is not None:
+            return "\n".join(output)
+        return _unknown(_text(node))
 
     def _of_arithmetic_expansion(self, node: Node) -> str:
-        number = whole_number(
-            self._between(node, 3, 2).replace(_QUOTED, ""), lambda name: _first(self._variables.get(name, ""))
-        )
-        return _unknown(_text(node)) if number is None else str(number)
+        expression = self._interpolate(node, 3, 2).replace(_QUOTED, "")
+        number = whole_number(expression, lambda name: _first(self._variables.get(name, "")))
+        if number is None:
+            return _unknown(_text(node))
+        return str(number)
 
 
 def _printed_number(words: Sequence[str]) -> str:
     number = whole_number(" ".join(words), lambda name: "")
-    return _unknown(" ".join(["expr", *words])) if number is None else str(number)
+    if number is None:
+        return _unknown(" ".join(["expr", *words]))
+    return str(number)
 
 
 _PRINT: dict[str, Callable[[Sequence[str]], str]] = {
@@ -379,7 +460,7 @@ _PRINT: dict[str, Callable[[Sequence[str]], str]] = {
     "basename": lambda words: Path(words[0]).name.removesuffix("".join(words[1:])) if words else "",
     "dirname": lambda words: str(Path(words[0]).parent) if words else "",
 }
-"""Commands that print what their words say."""
+"""Commands whose output is simulated from their arguments."""
 
 
 @cache
@@ -390,8 +471,12 @@ def _parser() -> Parser:
 
 
 def _unknown(text: str) -> str:
-    """Code as one word: its spaces become such that do not divide words."""
+    """Mark code as a run-time value. Its spaces become non-breaking, so that it stays one word."""
     return UNKNOWN + re.sub(r"\s+", "\u00a0", text.strip())
+
+
+def _negate(status: bool | None) -> bool | None:
+    return None if status is None else not status
 
 
 def _text(node: Node) -> str:
@@ -399,7 +484,18 @@ def _text(node: Node) -> str:
 
 
 def _first(value: str | list[str]) -> str:
-    return value if isinstance(value, str) else (*value, "")[0]
+    """Return a variable's scalar value, which for an array is its first element."""
+    if isinstance(value, str):
+        return value
+    return next(iter(value), "")
+
+
+def _as_list(value: str | list[str]) -> list[str]:
+    return [value] if isinstance(value, str) else value
+
+
+def _children_of_type(node: Node, node_type: str) -> Iterator[Node]:
+    return (child for child in node.named_children if child.type == node_type)
 
 
 def _inside(node: Node) -> Iterator[Node]:
@@ -416,26 +512,40 @@ def _expansions(node: Node) -> Iterator[Node]:
             yield from _expansions(child)
 
 
-def _trimmed(value: str, sign: str, pattern: str) -> str:
-    """`${NAME#pattern}` and its like: without the shortest or the longest beginning or end that fits."""
-    ends = range(len(value) + 1)
-    if sign[0] == "#":
-        fitting = [value[end:] for end in ends if fnmatchcase(value[:end], pattern)]
+def _edit_string(value: str, op: str, operands: list[str]) -> str | None:
+    """Apply a trimming or replacement operator of `${...}`. Returns None for any other operator."""
+    if op in ("#", "##", "%", "%%") and operands:
+        return _trimmed(value, op, operands[0])
+    if op in ("/", "//") and operands:
+        count = -1 if op == "//" else 1
+        return value.replace(operands[0], "".join(operands[1:]), count)
+    return None
+
+
+def _trimmed(value: str, op: str, pattern: str) -> str:
+    """Remove the shortest (`#`, `%`) or longest (`##`, `%%`) prefix or suffix that matches `pattern`."""
+    cuts = range(len(value) + 1)
+    if op[0] == "#":
+        remainders = [value[cut:] for cut in cuts if fnmatchcase(value[:cut], pattern)]
     else:
-        fitting = [value[:end] for end in reversed(ends) if fnmatchcase(value[end:], pattern)]
-    return fitting[-1 if len(sign) > 1 else 0] if fitting else value
+        remainders = [value[:cut] for cut in reversed(cuts) if fnmatchcase(value[cut:], pattern)]
+    if not remainders:
+        return value
+    return remainders[-1] if len(op) > 1 else remainders[0]
 
 
 def whole_number(text: str, value_of: Callable[[str], str]) -> int | None:
-    """The result of a sum in a shell, with the values of its variables. None if it is more than a sum, or not known."""
+    """Evaluate shell integer arithmetic, reading variables with `value_of`. Returns None if unsupported or unknown."""
 
-    def result(node: ast.AST) -> int:
+    def evaluate(node: ast.AST) -> int:
         if isinstance(node, ast.BinOp) and type(node.op) in SUMS:
             operation = ast.FloorDiv if isinstance(node.op, ast.Div) else type(node.op)
-            return int(SUMS[operation](result(node.left), result(node.right)))
-        return int(value_of(node.id)) if isinstance(node, ast.Name) else int(ast.literal_eval(node))
+            return int(SUMS[operation](evaluate(node.left), evaluate(node.right)))
+        if isinstance(node, ast.Name):
+            return int(value_of(node.id))
+        return int(ast.literal_eval(node))
 
     try:
-        return result(ast.parse(text.strip().replace("$", ""), mode="eval").body)
+        return evaluate(ast.parse(text.strip().replace("$", ""), mode="eval").body)
     except (ArithmeticError, SyntaxError, TypeError, ValueError):
         return None
