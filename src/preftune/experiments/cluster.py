@@ -63,9 +63,15 @@ class Place:
         threads = max(1, (os.cpu_count() or 1) // int(environment["LOCAL_WORLD_SIZE"]))
         self._process = subprocess.Popen(
             [sys.executable, launch.__file__, "", sys.executable, "-m", "preftune", "train", *words],
-            env={**os.environ, "OMP_NUM_THREADS": str(threads), **environment}, cwd=folder, start_new_session=True,
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
-        )  # fmt: skip
+            env={**os.environ, "OMP_NUM_THREADS": str(threads), **environment},
+            cwd=folder,
+            start_new_session=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
+        )
         assert self._process.stdout is not None
         for line in self._process.stdout:  # noqa: UP028  (Ray sends to what is yielded from, which a file cannot take)
             yield line
@@ -99,7 +105,11 @@ def train(words: Sequence[str], config: RunConfig, console: Console) -> int:
     assert cluster is not None
     forget_allocator()
     servers = t(", vLLM servers: {samplers} (they may take minutes)", cluster.samplers) if cluster.samplers else ""
-    console.print(t("Starting with Ray. Trainers: {trainers}{servers}", cluster.trainers, servers), soft_wrap=True, highlight=False)
+    console.print(
+        t("Starting with Ray. Trainers: {trainers}{servers}", cluster.trainers, servers),
+        soft_wrap=True,
+        highlight=False,
+    )
     with _ray(cluster) as ray:
         places = _places(ray, cluster, config.device, console)
         hosts = ray.get([place.address.remote() for place in places])
@@ -109,7 +119,10 @@ def train(words: Sequence[str], config: RunConfig, console: Console) -> int:
         with tempfile.TemporaryDirectory(dir=parent, prefix=".preftune-") as scratch, GracefulStop(notice="") as stop:
             try:
                 if run.samplers:
-                    addresses = ["" if cluster.address is None else f"http://{host}:{port}" for host, port in hosts[cluster.trainers :]]
+                    addresses = [
+                        "" if cluster.address is None else f"http://{host}:{port}"
+                        for host, port in hosts[cluster.trainers :]
+                    ]
                     run.sample(config, addresses, Path(scratch))
                 run.train(words, hosts[: cluster.trainers])
                 return run.wait(stop)
@@ -126,8 +139,12 @@ def _ray(cluster: ClusterConfig) -> Iterator[Any]:
         try:
             socket.create_connection((host, int(port)), 10).close()  # Ray itself would try for minutes
         except (OSError, ValueError) as error:
-            raise UserError(t("no Ray cluster answers there: {error}", error), where="cluster.address", fix=fix) from None
-    os.environ.update({"RAY_USAGE_STATS_ENABLED": "0", **(ALONE if cluster.address is None else {})})  # read when Ray is imported
+            raise UserError(
+                t("no Ray cluster answers there: {error}", error), where="cluster.address", fix=fix
+            ) from None
+    os.environ.update(
+        {"RAY_USAGE_STATS_ENABLED": "0", **(ALONE if cluster.address is None else {})}
+    )  # read when Ray is imported
     ray = import_package("ray", "cluster", extra="cluster")
     alone: dict[str, Any] = {}
     if cluster.address is None:
@@ -167,11 +184,13 @@ def _places(ray: Any, cluster: ClusterConfig, device: str, console: Console) -> 
     place = ray.remote(Place)
     return [
         place.options(
-            num_cpus=1, num_gpus=need.get("GPU", 0), max_concurrency=4,
+            num_cpus=1,
+            num_gpus=need.get("GPU", 0),
+            max_concurrency=4,
             scheduling_strategy=PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=i),
         ).remote()
         for i, need in enumerate(needs)
-    ]  # fmt: skip
+    ]
 
 
 class _Run:
@@ -208,9 +227,18 @@ class _Run:
     def train(self, words: Sequence[str], hosts: Sequence[tuple[str, int]]) -> None:
         """Start the trainers, each with its rank."""
         machines = [host for host, _ in hosts]
-        shared = {"WORLD_SIZE": len(hosts), "MASTER_ADDR": machines[0], "MASTER_PORT": hosts[0][1], PLACED: " ".join(self._addresses)}
+        shared = {
+            "WORLD_SIZE": len(hosts),
+            "MASTER_ADDR": machines[0],
+            "MASTER_PORT": hosts[0][1],
+            PLACED: " ".join(self._addresses),
+        }
         for rank, (place, machine) in enumerate(zip(self.trainers, machines, strict=True)):
-            own = {"RANK": rank, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": machines.count(machine)}  # it sees its own GPU alone
+            own = {
+                "RANK": rank,
+                "LOCAL_RANK": 0,
+                "LOCAL_WORLD_SIZE": machines.count(machine),
+            }  # it sees its own GPU alone
             environment = {key: str(value) for key, value in {**shared, **own}.items()}
             lines = place.train.options(num_returns="streaming").remote(list(words), environment, os.getcwd())
             self._follow(t("Trainer {rank} of {n} on {machine}", rank + 1, len(hosts), machine), True, lines)

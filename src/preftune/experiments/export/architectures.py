@@ -57,8 +57,12 @@ def architecture(config: Any, model: str) -> Architecture:
     if activation != known.activation:
         raise refusal(t("llama.cpp has no {kind} with the activation {activation}", kind, activation), model)
     if rope["rope_type"] not in kinds:
-        raise refusal(t("Preftune writes no GGUF file for {kind} with positions of type {type}", kind, rope["rope_type"]), model)
-    if changed := [name for name, usual in _YARN.items() if rope["rope_type"] == "yarn" and rope.get(name) not in (None, usual)]:
+        raise refusal(
+            t("Preftune writes no GGUF file for {kind} with positions of type {type}", kind, rope["rope_type"]), model
+        )
+    if changed := [
+        name for name, usual in _YARN.items() if rope["rope_type"] == "yarn" and rope.get(name) not in (None, usual)
+    ]:
         raise refusal(t("the positions of this {kind} have their own {changed}", kind, changed[0]), model)
     if scale is not None and scale != config.head_dim:
         raise refusal(t("the attention of this {kind} is scaled by {scale}", kind, scale), model)
@@ -104,7 +108,9 @@ def describe(writer: Any, config: Any, known: Architecture) -> None:
     writer.add_rope_freq_base(rope["rope_theta"])
     if rope["rope_type"] in ("linear", "yarn", "longrope"):
         writer.add_rope_scaling_type(gguf.RopeScalingType(rope["rope_type"]))
-        writer.add_rope_scaling_orig_ctx_len(rope.get("original_max_position_embeddings") or int(context / rope["factor"]))
+        writer.add_rope_scaling_orig_ctx_len(
+            rope.get("original_max_position_embeddings") or int(context / rope["factor"])
+        )
         if rope["rope_type"] == "longrope":
             writer.add_rope_scaling_attn_factors(ROPE_INIT_FUNCTIONS["longrope"](config, torch.device("cpu"))[1])
         else:
@@ -126,7 +132,11 @@ def as_stored(name: str, tensor: Tensor, config: Any, known: Architecture) -> Te
         return tensor.float() + 1
     layer = name.rpartition(".")[0]
     if known.pairs and layer.endswith(("q_proj", "k_proj")):
-        heads = config.num_attention_heads if layer.endswith("q_proj") else config.num_key_value_heads or config.num_attention_heads
+        heads = (
+            config.num_attention_heads
+            if layer.endswith("q_proj")
+            else config.num_key_value_heads or config.num_attention_heads
+        )
         return tensor.unflatten(0, (heads, 2, -1)).transpose(1, 2).reshape(tensor.shape)
     return tensor
 
@@ -136,7 +146,8 @@ def frequency_factors(config: Any) -> dict[str, Tensor]:
     rope = whole_text_rope(config)
     if rope["rope_type"] == "longrope":
         return {
-            f"rope_factors_{length}.weight": torch.tensor(rope[f"{length}_factor"], dtype=torch.float32) for length in ("long", "short")
+            f"rope_factors_{length}.weight": torch.tensor(rope[f"{length}_factor"], dtype=torch.float32)
+            for length in ("long", "short")
         }
     if rope["rope_type"] != "llama3":
         return {}

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 _MODEL = "A run, or any model: a folder, a Hub id, a .gguf file, or smollm2."
 
 
-def export(model: str | Path, output: str | Path, *, to: Form = "gguf", quantize: str = "f16", facts: str | Path | None = None) -> Exported:
+def export(
+    model: str | Path, output: str | Path, *, to: Form = "gguf", quantize: str = "f16", facts: str | Path | None = None
+) -> Exported:
     """Write the model of a run, or any other one, to the folder `output`, as `preftune export` does.
 
     Raises UserError for a model without such a form.

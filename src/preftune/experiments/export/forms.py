@@ -30,7 +30,19 @@ from preftune.runs.durable import replace_file
 from preftune.runs.other_programs import name_of
 from preftune.sampling.responder import plain_folder
 
-BY_LLAMA_CPP = ("q2_k", "q3_k_s", "q3_k_m", "q3_k_l", "q4_k_s", "q4_k_m", "q5_k_s", "q5_k_m", "q6_k", "iq4_nl", "iq4_xs")
+BY_LLAMA_CPP = (
+    "q2_k",
+    "q3_k_s",
+    "q3_k_m",
+    "q3_k_l",
+    "q4_k_s",
+    "q4_k_m",
+    "q5_k_s",
+    "q5_k_m",
+    "q6_k",
+    "iq4_nl",
+    "iq4_xs",
+)
 """Types of weights that only llama.cpp can make."""
 MOST_FACTS = 1500
 """Tokens. A model that is exported with facts reads all of them before each conversation."""
@@ -52,13 +64,19 @@ def write(model: str | Path, folder: Path, to: Form, kind: str, facts: str | Pat
     Its chat template then begins each conversation with the `facts`.
     """
     if to not in get_args(Form):
-        raise UserError(t("there is no form {to!r}", to), where="to", fix=t("Choose {names}.", ", ".join(get_args(Form))))
+        raise UserError(
+            t("there is no form {to!r}", to), where="to", fix=t("Choose {names}.", ", ".join(get_args(Form)))
+        )
     if kind not in (*TYPES, *BY_LLAMA_CPP):
         raise UserError(
-            t("there is no type {name!r}", kind), where="quantize", fix=t("Choose {names}.", ", ".join((*TYPES, *BY_LLAMA_CPP)))
+            t("there is no type {name!r}", kind),
+            where="quantize",
+            fix=t("Choose {names}.", ", ".join((*TYPES, *BY_LLAMA_CPP))),
         )
     if to != "gguf" and kind != "f16":
-        progress_console().print(t("`quantize` has no effect with to={to}: it is for GGUF files.", to), style="yellow", markup=False)
+        progress_console().print(
+            t("`quantize` has no effect with to={to}: it is for GGUF files.", to), style="yellow", markup=False
+        )
     path = Path(model).expanduser()
     word = str(final_model(path)) if path.is_dir() else str(model)
     if to == "adapter" and facts:
@@ -76,7 +94,9 @@ def write(model: str | Path, folder: Path, to: Form, kind: str, facts: str | Pat
 def _gguf(source: load.ModelSource, folder: Path, name: str, kind: str, facts: str | Path | None) -> Exported:
     if load.is_reward_model(source):
         fix = "`--to merged` writes a folder, which transformers and vLLM read."
-        raise UserError("this is a reward model, and a GGUF file is for models that write text", where=source.name, fix=fix)
+        raise UserError(
+            "this is a reward model, and a GGUF file is for models that write text", where=source.name, fix=fix
+        )
     base = source
     while base.base is not None:
         base = base.base
@@ -91,7 +111,9 @@ def _gguf(source: load.ModelSource, folder: Path, name: str, kind: str, facts: s
     for_ollama, left = modelfile(tokenizer, file.name), list[str]()
     replace_file(folder / "Modelfile", for_ollama.encode())
     if tokenizer.has_template and tokenizer.template.shows_tools and ".Tools" not in for_ollama:
-        left.append("Ollama will show no tools to this model. With tools, run the file with llama.cpp: `llama-server --jinja -m FILE`.")
+        left.append(
+            "Ollama will show no tools to this model. With tools, run the file with llama.cpp: `llama-server --jinja -m FILE`."
+        )
     if config.get_text_config() is not config:
         left.append("The file has the model's part for text. It reads no images.")
     wanted = folder / f"{name}-{kind}.gguf"
@@ -107,7 +129,9 @@ def _tokenizer(source: load.ModelSource, facts: str | Path | None) -> ChatTokeni
     if facts:
         text = open_facts(facts).whole()
         if (count := len(tokenizer.encode_text(text))) > MOST_FACTS:
-            what = t("these facts have {n:,} tokens, and {most:,} can stand before each conversation", count, MOST_FACTS)
+            what = t(
+                "these facts have {n:,} tokens, and {most:,} can stand before each conversation", count, MOST_FACTS
+            )
             raise UserError(what, where=str(facts), fix="`preftune serve --facts` finds what fits a question.")
         tokenizer.template.begin_with(text)
     return tokenizer
@@ -143,7 +167,9 @@ def _adapter(model: Path, folder: Path) -> Exported:
     start = str(run.config["model"]) if run else base_name(own)
     name = None if Path(start).exists() else base_model(start)
     if name is None:
-        return Exported(folder, f"The adapter works only with the model that it was trained on, so pass that on too: {start}")
+        return Exported(
+            folder, f"The adapter works only with the model that it was trained on, so pass that on too: {start}"
+        )
     _name_base(folder, name)
     return Exported(folder)
 

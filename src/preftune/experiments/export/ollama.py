@@ -37,7 +37,10 @@ def modelfile(chat: ChatTokenizer, file: str) -> str:
     """
     frames = find_frames(chat) if chat.tokenizer.chat_template else None
     ends = [chat.tokenizer.convert_ids_to_tokens(end) for end in sorted(chat.turn_ends)]
-    lines = [f"FROM ./{file}", "PARAMETER repeat_penalty 1"]  # Ollama's own is 1.1, which changes even the most probable answer
+    lines = [
+        f"FROM ./{file}",
+        "PARAMETER repeat_penalty 1",
+    ]  # Ollama's own is 1.1, which changes even the most probable answer
     if frames is not None and '"""' not in (template := in_go(frames)):
         lines += [f'TEMPLATE """{template}"""']
     return "\n".join([*lines, *(f'PARAMETER stop "{end}"' for end in ends)]) + "\n"

@@ -26,7 +26,11 @@ CUTS: tuple[tuple[str, bool, tuple[str, ...]], ...] = (
     ("llama-bpe", True, (rf"{_SHORT}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{{1,3}}{_REST}",)),
     ("dbrx", False, (rf"{_SHORT}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{{1,3}}{_REST}",)),
     ("tekken", True, (_CASED % ("", "") + rf"|\p{{N}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",)),
-    ("gpt-4o", False, (_CASED % (f"{_SHORT}?", f"{_SHORT}?") + rf"|\p{{N}}{{1,3}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",)),
+    (
+        "gpt-4o",
+        False,
+        (_CASED % (f"{_SHORT}?", f"{_SHORT}?") + rf"|\p{{N}}{{1,3}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",),
+    ),
 )
 """llama.cpp's names for ways to cut a text, whether a word that is a token stays whole whatever the merges say, and the expressions."""
 PROBE = (
@@ -57,13 +61,18 @@ def describe(writer: Any, chat: ChatTokenizer, embeddings: int, model: str) -> N
             texts[number], kinds[number] = token.content, kind.CONTROL if control else kind.USER_DEFINED
     if "ByteLevel" in json.dumps(inner["pre_tokenizer"]):
         writer.add_tokenizer_model("gpt2")
-        writer.add_tokenizer_pre(_cut(tokenizer.backend_tokenizer.pre_tokenizer, inner["model"]["ignore_merges"], model))
+        writer.add_tokenizer_pre(
+            _cut(tokenizer.backend_tokenizer.pre_tokenizer, inner["model"]["ignore_merges"], model)
+        )
         writer.add_token_merges([" ".join(pair) for pair in merges])
     elif inner["model"]["byte_fallback"]:
         writer.add_tokenizer_model("llama")
         writer.add_tokenizer_pre("default")
         writer.add_token_scores(_scores(texts, merges))
-        texts = [text.replace("▁", " ") if known == kind.USER_DEFINED else text for text, known in zip(texts, kinds, strict=True)]
+        texts = [
+            text.replace("▁", " ") if known == kind.USER_DEFINED else text
+            for text, known in zip(texts, kinds, strict=True)
+        ]
         # llama.cpp writes a space before the text behind every control token, or before none. In a chat there is always one.
         before = [tokenizer.convert_ids_to_tokens(chat.turn_end)] if chat.has_template else []
         writer.add_add_space_prefix(tokenizer.tokenize("".join([*before, "a"])) != [*before, "a"])
@@ -81,7 +90,11 @@ def name_for(chat: ChatTokenizer, model: str) -> str:
     name = re.sub("phi-?3", "phi 3", model, flags=re.IGNORECASE)
     tokens = {token.content: token.rstrip for token in chat.tokenizer.added_tokens_decoder.values()}
     question = [{"role": "user", "content": "a"}]
-    asked = chat.tokenizer.apply_chat_template(question, tokenize=False, add_generation_prompt=True) if chat.has_template else ""
+    asked = (
+        chat.tokenizer.apply_chat_template(question, tokenize=False, add_generation_prompt=True)
+        if chat.has_template
+        else ""
+    )
     if not any(strips and re.search(re.escape(token) + r"\s", asked) for token, strips in tokens.items()):
         return name
     if not tokens.keys() >= {"<unk>", "<s>", "</s>", "<|endoftext|>"}:  # llama.cpp looks for them
@@ -121,7 +134,9 @@ def _special(writer: Any, chat: ChatTokenizer) -> None:
     ):
         if number is not None:
             add(number)
-    writer.add_add_bos_token(tokenizer.bos_token_id is not None and tokenizer("a").input_ids[:1] == [tokenizer.bos_token_id])
+    writer.add_add_bos_token(
+        tokenizer.bos_token_id is not None and tokenizer("a").input_ids[:1] == [tokenizer.bos_token_id]
+    )
     writer.add_add_eos_token(False)
     if template := tokenizer.chat_template:
         writer.add_chat_template(template["default"] if isinstance(template, dict) else template)

@@ -77,7 +77,9 @@ def write_gguf(folder: Path, tokenizer: ChatTokenizer, file: Path, kind: str, na
             for done, (key, wanted) in enumerate(stored.values(), 1):
                 file_of_key, own = places[key]
                 with safe_open(file_of_key, framework="pt") as tensors:
-                    writer.write_tensor_data(_packed(gguf, as_stored(key, tensors.get_tensor(own), config, known), wanted))
+                    writer.write_tensor_data(
+                        _packed(gguf, as_stored(key, tensors.get_tensor(own), config, known), wanted)
+                    )
                 shown.at(done)
         for tensor in factors.values():
             writer.write_tensor_data(tensor.numpy())
@@ -94,8 +96,14 @@ def _text_part(tensors: dict[Path, list[str]]) -> dict[str, tuple[Path, str]]:
     places = {name: (file, name) for file, names in tensors.items() for name in names}
     if not any(_PART in name for name in places):
         return places
-    inner = {name.partition(_PART)[2] or name: place for name, place in places.items() if _PART in name or name == "lm_head.weight"}
-    return {name if name.startswith(("model.", "lm_head.")) else f"model.{name}": place for name, place in inner.items()}
+    inner = {
+        name.partition(_PART)[2] or name: place
+        for name, place in places.items()
+        if _PART in name or name == "lm_head.weight"
+    }
+    return {
+        name if name.startswith(("model.", "lm_head.")) else f"model.{name}": place for name, place in inner.items()
+    }
 
 
 def _shape(place: tuple[Path, str]) -> list[int]:
@@ -108,7 +116,9 @@ def _shape(place: tuple[Path, str]) -> list[int]:
 def _tensors(folder: Path) -> dict[Path, list[str]]:
     """The names of the weights in each file. Some old models have their rotary frequencies there, which follow from the config."""
     index = folder / "model.safetensors.index.json"
-    files = sorted({*json.loads(index.read_text())["weight_map"].values()}) if index.is_file() else ["model.safetensors"]
+    files = (
+        sorted({*json.loads(index.read_text())["weight_map"].values()}) if index.is_file() else ["model.safetensors"]
+    )
     if missing := [file for file in files if not (folder / file).is_file()]:
         raise UserError(t("the model has no {missing}", missing[0]), where=str(folder))
     names: dict[Path, list[str]] = {}

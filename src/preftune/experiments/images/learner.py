@@ -40,7 +40,9 @@ def make_trainable(images: ImageModel, config: ImageConfig, compares: bool) -> A
         reference = getattr(load(locate(config.reference)), images.part, None)
         if type(reference) is not type(denoiser):
             raise UserError(
-                t("the reference has no {kind}", type(denoiser).__name__), where="reference", fix="Give a model of the same kind."
+                t("the reference has no {kind}", type(denoiser).__name__),
+                where="reference",
+                fix="Give a model of the same kind.",
             )
         reference.requires_grad_(False).eval().to(images.device)
     elif compares and config.lora is None:
@@ -63,10 +65,17 @@ def _add_adapters(denoiser: Any, config: LoraConfig, compute: torch.dtype) -> No
     if not any(name == target or name.endswith(f".{target}") for name in linear for target in targets):
         names = sorted({name.rpartition(".")[2] for name in linear})
         raise UserError(
-            t("no layer matches {targets}", ", ".join(targets)), where="lora.targets", fix=t("Layers are {names}.", ", ".join(names))
+            t("no layer matches {targets}", ", ".join(targets)),
+            where="lora.targets",
+            fix=t("Layers are {names}.", ", ".join(names)),
         )
     denoiser.to(compute)
-    settings: dict[str, Any] = {"r": config.rank, "lora_alpha": config.alpha, "lora_dropout": config.dropout, "target_modules": targets}
+    settings: dict[str, Any] = {
+        "r": config.rank,
+        "lora_alpha": config.alpha,
+        "lora_dropout": config.dropout,
+        "target_modules": targets,
+    }
     denoiser.add_adapter(Adapters(**settings, use_rslora=config.rslora))
     for parameter in denoiser.parameters():
         if parameter.requires_grad:
@@ -96,7 +105,9 @@ def _merge(images: ImageModel, folder: Path) -> None:
     denoiser, pipeline = images.denoiser, images.pipeline
     if hasattr(pipeline, "save_lora_weights"):
         adapters = {f"{images.part}_lora_layers": get_peft_model_state_dict(denoiser)}
-        settings = {f"{images.part}_lora_adapter_metadata": denoiser.peft_config["default"].to_dict()}  # without it alpha is lost
+        settings = {
+            f"{images.part}_lora_adapter_metadata": denoiser.peft_config["default"].to_dict()
+        }  # without it alpha is lost
         pipeline.save_lora_weights(folder, **adapters, **settings)
     denoiser.fuse_lora()
     denoiser.unload_lora()
@@ -118,7 +129,9 @@ class NoiseDraw:
     def of(seed: int, step: int, place: int, levels: int, empty_prompts: float) -> NoiseDraw:
         """The choices for the row at `place` of step `step`."""
         random = np.random.default_rng([seed, step, place])
-        return NoiseDraw(int(random.integers(levels)), bool(random.random() < empty_prompts), int(random.integers(2**63)))
+        return NoiseDraw(
+            int(random.integers(levels)), bool(random.random() < empty_prompts), int(random.integers(2**63))
+        )
 
 
 class ImageLearner(Stepper):
@@ -133,11 +146,14 @@ class ImageLearner(Stepper):
         self.parameters = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
         self.sharded = is_sharded(self.model)
 
-    def losses(self, records: Sequence[Any], index: int, should_stop: Callable[[], bool]) -> Iterator[tuple[Tensor, Metrics]]:
+    def losses(
+        self, records: Sequence[Any], index: int, should_stop: Callable[[], bool]
+    ) -> Iterator[tuple[Tensor, Metrics]]:
         """Loss and metrics of each micro-batch; their sums are those of the whole step."""
         size, world = self.config.pairs_per_microbatch, self.world
         draws = [
-            NoiseDraw.of(self.config.seed, index, n, len(self.images.levels.time), self.options.empty_prompts) for n in range(len(records))
+            NoiseDraw.of(self.config.seed, index, n, len(self.images.levels.time), self.options.empty_prompts)
+            for n in range(len(records))
         ]
         for start in list(range(0, len(records), size))[world.rank :: world.size]:
             if should_stop():
@@ -152,7 +168,11 @@ class ImageLearner(Stepper):
         noises = [torch.randn(clean.shape[1:], generator=torch.Generator().manual_seed(draw.noise)) for draw in draws]
         noise = torch.stack(noises).repeat_interleave(columns, 0).to(clean.device)
         level = torch.tensor([draw.level for draw in draws]).repeat_interleave(columns)
-        prompts = ["" if draw.without_prompt else pair.prompt for pair, draw in zip(pairs, draws, strict=True) for _ in range(columns)]
+        prompts = [
+            "" if draw.without_prompt else pair.prompt
+            for pair, draw in zip(pairs, draws, strict=True)
+            for _ in range(columns)
+        ]
         conditions = images.conditions(prompts)
         grid = lambda denoiser: images.errors(denoiser, clean, noise, level, conditions).view(-1, columns)
         shares = torch.tensor([pair.share for pair in pairs], device=clean.device)
@@ -171,7 +191,10 @@ class ImageLearner(Stepper):
 
     @torch.no_grad()
     def evaluate(
-        self, records: Sequence[Any], on_batch: Callable[[int], None] = lambda done: None, should_stop: Callable[[], bool] = lambda: False
+        self,
+        records: Sequence[Any],
+        on_batch: Callable[[int], None] = lambda done: None,
+        should_stop: Callable[[], bool] = lambda: False,
     ) -> dict[str, float]:
         """Loss and metrics over held-out rows, each time with the same noise."""
         self.model.eval()

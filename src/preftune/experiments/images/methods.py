@@ -66,17 +66,23 @@ class ImageConfig(RunConfig):
     data: ImageData = Field(description="Table with prompts and image files: a path, a list of paths, or a section.")
     eval_data: ImageData | None = Field(None, description="Held-out rows for evaluations.")
     resolution: Positive | None = Field(
-        None, description="Images are scaled and cut to a square with this side, in pixels; null = the size that the model was made for."
+        None,
+        description="Images are scaled and cut to a square with this side, in pixels; null = the size that the model was made for.",
     )
     pairs_per_microbatch: Positive = Field(
-        1, description="Rows that go through the model at once. Raise it for speed, lower it if memory runs out; the result stays the same."
+        1,
+        description="Rows that go through the model at once. Raise it for speed, lower it if memory runs out; the result stays the same.",
     )
     samples: SamplesConfig = Field(SamplesConfig.model_validate({}), description="Images for the report.")
 
     @model_validator(mode="after")
     def _check_images(self) -> ImageConfig:
         refuse(self.shard == "full", "shard", "each process has the whole image model")
-        refuse(self.lora is not None and self.lora.base != "auto", "lora.base", "4-bit weights are not supported for image models")
+        refuse(
+            self.lora is not None and self.lora.base != "auto",
+            "lora.base",
+            "4-bit weights are not supported for image models",
+        )
         return self
 
     @property
@@ -102,7 +108,8 @@ class ImageOptions(Section):
     images: ClassVar[tuple[str, ...]] = ("chosen",)
     """The columns with image files."""
     empty_prompts: Share = Field(
-        0.1, description="share of the rows that are trained without their prompt, so that classifier-free guidance keeps working"
+        0.1,
+        description="share of the rows that are trained without their prompt, so that classifier-free guidance keeps working",
     )
 
     def loss(self, errors: Errors) -> tuple[Tensor, Metrics]:
@@ -115,7 +122,9 @@ class DiffusionDPOOptions(ImageOptions):
 
     images: ClassVar[tuple[str, ...]] = ("chosen", "rejected")
     beta: float = Field(
-        5000.0, gt=0, description="smaller allows more distance from the reference model; 2000 to 5000 for Stable Diffusion"
+        5000.0,
+        gt=0,
+        description="smaller allows more distance from the reference model; 2000 to 5000 for Stable Diffusion",
     )
 
     def loss(self, errors: Errors) -> tuple[Tensor, Metrics]:

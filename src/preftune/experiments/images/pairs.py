@@ -72,7 +72,11 @@ def read_tables(config: ImageConfig, columns: Sequence[str], resolution: int) ->
         held_out = Table([pair for pair in train.pairs if pair.prompt in out], {})
         train = replace(train, pairs=[pair for pair in train.pairs if pair.prompt not in out])
         if not train.pairs:
-            raise UserError("no row is left to train on: all have the same prompt", where="eval_fraction", fix="Give `eval_data` instead.")
+            raise UserError(
+                "no row is left to train on: all have the same prompt",
+                where="eval_fraction",
+                fix="Give `eval_data` instead.",
+            )
     if held_out and config.eval_limit:
         held_out = Table(held_out.pairs[: config.eval_limit], held_out.hashes)
     return train, held_out
@@ -81,7 +85,10 @@ def read_tables(config: ImageConfig, columns: Sequence[str], resolution: int) ->
 def _held_out(prompts: Set[str], config: ImageConfig) -> set[str]:
     """The prompts that a run holds out."""
     if (seed := seed_of(None if config.restart else read_manifest(Path(config.output)))) is None:
-        return {str(example.prompt) for example in split([Example(prompt, ()) for prompt in prompts], config.eval_fraction)[1]}
+        return {
+            str(example.prompt)
+            for example in split([Example(prompt, ()) for prompt in prompts], config.eval_fraction)[1]
+        }
     order = np.random.default_rng(seed).permutation(len(prompts))
     return {sorted(prompts)[i] for i in order[: max(1, round(len(prompts) * config.eval_fraction))]}
 
@@ -92,7 +99,9 @@ def read_table(config: ImageData, columns: Sequence[str], resolution: int) -> Ta
     judged = list[Example]()
     pairs = [pair for file in files for pair in _rows(file, config, columns, judged)][: config.limit]
     if not pairs:
-        raise UserError("no image was preferred over another" if judged else "there are no rows", where=", ".join(config.path))
+        raise UserError(
+            "no image was preferred over another" if judged else "there are no rows", where=", ".join(config.path)
+        )
     digest = hashlib.sha256(sha256(files).encode())
     with ThreadPoolExecutor(os.cpu_count()) as pool:  # decoding runs outside the interpreter's lock
         for checked in pool.map(lambda pair: [_check(file, pair.where, resolution) for file in pair.files], pairs):
@@ -111,7 +120,9 @@ def _rows(file: DataSource, config: ImageData, columns: Sequence[str], judged: l
             if isinstance(record, Dropped):
                 raise UserError(str(record), where=where, fix=advice(record.reason))
             judged.append(record)
-            yield from _of_record(record, f"{file.name}:{number}", cache_home() if isinstance(row, Example) else folder, len(columns))
+            yield from _of_record(
+                record, f"{file.name}:{number}", cache_home() if isinstance(row, Example) else folder, len(columns)
+            )
             continue
         prompt, *images = (_text(row, name, config.columns or {}, where) for name in ("prompt", *columns))
         yield Pair(f"{file.name}:{number}", where, prompt, tuple(folder / Path(image).expanduser() for image in images))
@@ -137,7 +148,9 @@ def _text(row: Any, name: str, columns: dict[str, str], where: str) -> str:
     try:
         value = value_at(row, column)
     except KeyError:
-        fix = t("Add it, or name the column: data.columns={{{name}: COLUMN}}. The row has {columns}.", name, ", ".join(row))
+        fix = t(
+            "Add it, or name the column: data.columns={{{name}: COLUMN}}. The row has {columns}.", name, ", ".join(row)
+        )
         raise UserError(t("the row has no `{column}`", column), where=where, fix=fix) from None
     if not isinstance(value, str) or not (value or name == "prompt"):
         what = "`{column}` must be text" if name == "prompt" else "`{column}` must be the name of an image file"
@@ -158,12 +171,24 @@ def _check(file: Path, where: str, resolution: int) -> str:
             t("there is no image file {file}", file), where=where, fix="Correct the name; it is relative to the table."
         ) from None
     except (UnidentifiedImageError, OSError, SyntaxError, ValueError) as error:
-        why = t("it is no image") if isinstance(error, UnidentifiedImageError) else getattr(error, "strerror", "") or error
-        raise UserError(t("{file} cannot be read: {why}", file, why), where=where, fix="Replace the file or remove the row.") from None
+        why = (
+            t("it is no image")
+            if isinstance(error, UnidentifiedImageError)
+            else getattr(error, "strerror", "") or error
+        )
+        raise UserError(
+            t("{file} cannot be read: {why}", file, why), where=where, fix="Replace the file or remove the row."
+        ) from None
     if min(size) < resolution:
         fix = t("Give larger images, or set resolution to {size} or less.", min(size))
         raise UserError(
-            t("{file} has {width}x{height} pixels, fewer than the resolution of {resolution}", file, size[0], size[1], resolution),
+            t(
+                "{file} has {width}x{height} pixels, fewer than the resolution of {resolution}",
+                file,
+                size[0],
+                size[1],
+                resolution,
+            ),
             where=where,
             fix=fix,
         )

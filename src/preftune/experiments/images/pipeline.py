@@ -49,11 +49,16 @@ class Levels:
         count, predicts = config.get("num_train_timesteps", 1000), config.get("prediction_type", "epsilon")
         if "FlowMatch" in type(scheduler).__name__ or predicts == "flow_prediction":
             noise = torch.arange(1, count + 1, dtype=torch.float64) / count
-            shift = 1.0 if config.get("use_dynamic_shifting") else config.get("shift") or config.get("flow_shift") or 1.0
+            shift = (
+                1.0 if config.get("use_dynamic_shifting") else config.get("shift") or config.get("flow_shift") or 1.0
+            )
             noise = (shift * noise / (1 + (shift - 1) * noise)).float()
             return Levels(1 - noise, noise, noise * count, "flow_prediction")
         if not hasattr(scheduler, "alphas_cumprod") or predicts not in ("epsilon", "v_prediction", "sample"):
-            raise UserError(t("the scheduler {kind} ({predicts}) is not supported", type(scheduler).__name__, predicts), where="model")
+            raise UserError(
+                t("the scheduler {kind} ({predicts}) is not supported", type(scheduler).__name__, predicts),
+                where="model",
+            )
         kept = scheduler.alphas_cumprod.float().cpu()
         return Levels(kept.sqrt(), (1 - kept).sqrt(), torch.arange(count, dtype=torch.float32), predicts)
 
@@ -63,21 +68,32 @@ class ImageModel:
 
     def __init__(self, pipeline: Any, device: torch.device, compute: torch.dtype, resolution: int | None) -> None:
         self.part = next((name for name in DENOISERS if getattr(pipeline, name, None) is not None), "")
-        if not self.part or getattr(pipeline, "vae", None) is None or "prompt" not in inspect.signature(pipeline.__call__).parameters:
+        if (
+            not self.part
+            or getattr(pipeline, "vae", None) is None
+            or "prompt" not in inspect.signature(pipeline.__call__).parameters
+        ):
             raise _unsupported(pipeline, "it is no text-to-image pipeline with latents")
         self.pipeline, self.device, self.compute = pipeline, device, compute
         self.levels, self.time_scale = Levels.of(pipeline.scheduler), 1.0
         for name, part in pipeline.components.items():
             if isinstance(part, nn.Module):
                 part.requires_grad_(False).eval()
-                part.to(torch.float32 if name in (self.part, "vae") else compute)  # a VAE of less precision blurs images
+                part.to(
+                    torch.float32 if name in (self.part, "vae") else compute
+                )  # a VAE of less precision blurs images
         pipeline.to(device)
         pipeline.set_progress_bar_config(disable=True)
         factor = getattr(pipeline, "vae_scale_factor", 8)
         self.resolution = resolution or _own_size(self.denoiser, factor)
         if self.resolution % factor:
             raise UserError(
-                t("resolution must be a multiple of {factor} for this model, not {resolution}", factor, self.resolution), where="resolution"
+                t(
+                    "resolution must be a multiple of {factor} for this model, not {resolution}",
+                    factor,
+                    self.resolution,
+                ),
+                where="resolution",
             )
 
     @property
@@ -115,9 +131,14 @@ class ImageModel:
     def _start(self, prompts: Sequence[str]) -> dict[str, Any]:
         """Run the pipeline until something in it raises `_Called`; the arguments of that call."""
         wanted = {
-            "height": self.resolution, "width": self.resolution, "num_inference_steps": 2, "guidance_scale": 1.0, "output_type": "latent",
-            "use_resolution_binning": False, "generator": torch.Generator().manual_seed(0),
-        }  # fmt: skip
+            "height": self.resolution,
+            "width": self.resolution,
+            "num_inference_steps": 2,
+            "guidance_scale": 1.0,
+            "output_type": "latent",
+            "use_resolution_binning": False,
+            "generator": torch.Generator().manual_seed(0),
+        }
         takes = inspect.signature(self.pipeline.__call__).parameters
         try:
             with torch.no_grad(), self.autocast():
@@ -129,7 +150,12 @@ class ImageModel:
     def predict(self, denoiser: Any, noisy: Tensor, time: Tensor, conditions: dict[str, Any]) -> Tensor:
         """What `denoiser` predicts for [B, ...] noisy latents at [B] times."""
         latents = next(iter(conditions))  # the first argument: `sample` or `hidden_states`
-        arguments = {**conditions, latents: noisy, "timestep": (time * self.time_scale).to(self.device), "return_dict": False}
+        arguments = {
+            **conditions,
+            latents: noisy,
+            "timestep": (time * self.time_scale).to(self.device),
+            "return_dict": False,
+        }
         with self.autocast():
             return self._image_part(denoiser(**arguments)[0], noisy)
 
@@ -163,19 +189,29 @@ class ImageModel:
         wanted = self.encode(torch.zeros(1, 3, self.resolution, self.resolution))
         if latents.shape != wanted.shape:
             raise _unsupported(
-                self.pipeline, t("its latents have the shape {shape}, not {expected}", tuple(latents.shape), tuple(wanted.shape))
+                self.pipeline,
+                t("its latents have the shape {shape}, not {expected}", tuple(latents.shape), tuple(wanted.shape)),
             )
-        if len(calls) > 1 or not torch.equal(self._image_part(output, latents).float(), stepped["model_output"].float()):
+        if len(calls) > 1 or not torch.equal(
+            self._image_part(output, latents).float(), stepped["model_output"].float()
+        ):
             raise _unsupported(self.pipeline, "it changes the predictions of its denoiser")
         given_time, time = float(torch.as_tensor(arguments["timestep"]).flatten()[0]), float(stepped["timestep"])
-        scales = [scale for scale in (1.0, 1 / len(self.levels.time)) if abs(given_time - scale * time) <= 0.01 * scale * time]
+        scales = [
+            scale for scale in (1.0, 1 / len(self.levels.time)) if abs(given_time - scale * time) <= 0.01 * scale * time
+        ]
         if not scales:
-            raise _unsupported(self.pipeline, t("it gives its denoiser the time {given:g} for {time:g}", given_time, time))
+            raise _unsupported(
+                self.pipeline, t("it gives its denoiser the time {given:g} for {time:g}", given_time, time)
+            )
         self.time_scale = scales[0]
 
     def errors(self, denoiser: Any, clean: Tensor, noise: Tensor, level: Tensor, conditions: dict[str, Any]) -> Tensor:
         """[B] mean squared errors of the denoiser for [B, ...] latents with this noise, at [B] noise levels."""
-        signal, strength = (table[level].to(clean).view(-1, *[1] * (clean.dim() - 1)) for table in (self.levels.signal, self.levels.noise))
+        signal, strength = (
+            table[level].to(clean).view(-1, *[1] * (clean.dim() - 1))
+            for table in (self.levels.signal, self.levels.noise)
+        )
         noisy = diffusion.noisy(clean, noise, signal, strength)
         wanted = diffusion.target(self.levels.predicts, clean, noise, signal, strength)
         return diffusion.prediction_error(self.predict(denoiser, noisy, self.levels.time[level], conditions), wanted)
@@ -191,7 +227,11 @@ def _own_size(denoiser: Any, factor: int) -> int:
     size = denoiser.config.get("sample_size")
     if isinstance(size, int):
         return size * factor
-    raise UserError("the model does not say which image size it was made for", where="resolution", fix="Set it, for instance to 1024.")
+    raise UserError(
+        "the model does not say which image size it was made for",
+        where="resolution",
+        fix="Set it, for instance to 1024.",
+    )
 
 
 def locate(model: str) -> Path:
@@ -202,13 +242,17 @@ def locate(model: str) -> Path:
             raise UserError(t("this folder has no {file}, so it is no diffusers pipeline", INDEX), where=model)
         return folder
     if model.startswith((".", "/", "~")) or model.count("/") != 1:
-        raise UserError("no such model", where=model, fix="Give the folder of a diffusers pipeline, or a Hub id such as owner/name.")
+        raise UserError(
+            "no such model", where=model, fix="Give the folder of a diffusers pipeline, or a Hub id such as owner/name."
+        )
     try:
         return Path(library.DiffusionPipeline.download(model, use_safetensors=True, trust_remote_code=False))
     except Exception as error:  # the Hub's client passes on the errors of many libraries
         reason = str(error).strip().partition("\n")[0]
         raise UserError(
-            t("no such folder, and the Hub gives no such pipeline: {reason}", reason), where=model, fix="Check name and network."
+            t("no such folder, and the Hub gives no such pipeline: {reason}", reason),
+            where=model,
+            fix="Check name and network.",
         ) from error
 
 
@@ -230,7 +274,9 @@ def load(folder: Path) -> Any:
 def fingerprint(folder: Path) -> str:
     """SHA-256 of all weights and configs of a pipeline."""
     digest = hashlib.sha256()
-    for file in sorted(path for path in folder.rglob("*") if path.suffix in (".safetensors", ".json", ".txt", ".model")):
+    for file in sorted(
+        path for path in folder.rglob("*") if path.suffix in (".safetensors", ".json", ".txt", ".model")
+    ):
         digest.update(f"{file.relative_to(folder)}:{file.stat().st_size}\n".encode())
         with file.open("rb") as handle:
             digest.update(hashlib.file_digest(handle, "sha256").digest())

@@ -37,14 +37,18 @@ class ImageRun(PreparedRun):
             raise UserError(what, where="lora.dropout", fix="Set lora.dropout to 0.")
         folder = locate(config.model)
         seed_everything(config.seed)
-        self.images = images = ImageModel(load(folder), world.device, compute_dtype(config.precision, world.device), config.resolution)
+        self.images = images = ImageModel(
+            load(folder), world.device, compute_dtype(config.precision, world.device), config.resolution
+        )
         images.check()
         self.records, self.held_out = read_tables(config, config.method.images, images.resolution)
         self.judgements = self.records.judgements
         self.hashes = {**self.records.hashes, **(self.held_out.hashes if self.held_out else {})}
         if self.compares and config.reference:
             self.hashes[config.reference] = fingerprint(locate(config.reference))
-        self.learner = ImageLearner(config, images, world, make_trainable(images, config, self.compares), compares=self.compares)
+        self.learner = ImageLearner(
+            config, images, world, make_trainable(images, config, self.compares), compares=self.compares
+        )
         if config.average is not None:
             self.learner.average = RunningAverage(self.learner.parameters, config.average)
         self.model_hash = fingerprint(folder)
@@ -53,11 +57,20 @@ class ImageRun(PreparedRun):
         """Data and model as text."""
         held_out = t(", {n} held out", len(self.held_out.pairs)) if self.held_out else ""
         trained = sum(p.numel() for p in self.learner.parameters.values())
-        rows = t("{n} rows with {images} images each", len(self.records.pairs), len(self.config.method.images)) + held_out
+        rows = (
+            t("{n} rows with {images} images each", len(self.records.pairs), len(self.config.method.images)) + held_out
+        )
         model, pixels = type(self.images.pipeline).__name__, self.images.resolution
-        weights = t("{n:.1f}M weights train, {type} on {device}", trained / 1e6, self.images.compute, self.images.device.type)
+        weights = t(
+            "{n:.1f}M weights train, {type} on {device}", trained / 1e6, self.images.compute, self.images.device.type
+        )
         return t(
-            "{rows}; {model} at {pixels}x{pixels} pixels, {predicts}; {weights}.", rows, model, pixels, self.images.levels.predicts, weights
+            "{rows}; {model} at {pixels}x{pixels} pixels, {predicts}; {weights}.",
+            rows,
+            model,
+            pixels,
+            self.images.levels.predicts,
+            weights,
         )
 
     def check(self) -> Iterator[Line]:
@@ -65,14 +78,18 @@ class ImageRun(PreparedRun):
         yield Line("model and images", True, self._sentence())
         loss = self.learner.evaluate(self.records.pairs[:4])["loss"]
         if self.compares and self.config.reference is None:
-            yield Line("first loss", abs(loss - math.log(2)) < 1e-4, t("{loss:.6f}, and ln 2 is {log:.6f}", loss, math.log(2)))
+            yield Line(
+                "first loss", abs(loss - math.log(2)) < 1e-4, t("{loss:.6f}, and ln 2 is {log:.6f}", loss, math.log(2))
+            )
         else:
             yield Line("first loss", math.isfinite(loss), f"{loss:.6f}")
 
     def train(self, job: Job) -> None:
         """The training loop, with images drawn before and after."""
         job.console.print(self._sentence(), soft_wrap=True)
-        prompts = samples.prompts_to_draw(self.records.pairs, self.held_out.pairs if self.held_out else [], self.config.samples.count)
+        prompts = samples.prompts_to_draw(
+            self.records.pairs, self.held_out.pairs if self.held_out else [], self.config.samples.count
+        )
         self._draw(prompts, job, "before")
 
         def save(output: Path) -> None:

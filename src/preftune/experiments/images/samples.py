@@ -33,7 +33,9 @@ def open_scorer(name: str | None) -> Scorer | None:
     try:
         inspect.signature(scorer).bind("a prompt", None)
     except TypeError as error:
-        raise UserError(t("the scorer cannot be called with a prompt and an image: {error}", error), where=name) from None
+        raise UserError(
+            t("the scorer cannot be called with a prompt and an image: {error}", error), where=name
+        ) from None
     return scorer
 
 
@@ -56,11 +58,20 @@ def draw(images: ImageModel, prompt: str, seed: int, config: SamplesConfig) -> I
         **({} if config.guidance is None else {"guidance_scale": config.guidance}),
     }
     with torch.no_grad(), images.autocast():
-        drawn: Image.Image = images.pipeline(prompt=prompt, generator=torch.Generator().manual_seed(seed), **wanted).images[0]
+        drawn: Image.Image = images.pipeline(
+            prompt=prompt, generator=torch.Generator().manual_seed(seed), **wanted
+        ).images[0]
     return drawn
 
 
-def write(images: ImageModel, prompts: Sequence[str], config: SamplesConfig, output: Path, when: str, say: Callable[[int], None]) -> None:
+def write(
+    images: ImageModel,
+    prompts: Sequence[str],
+    config: SamplesConfig,
+    output: Path,
+    when: str,
+    say: Callable[[int], None],
+) -> None:
     """Write one image for each prompt, unless it is there already. `when` is before or after; `say` gets the number that is done."""
     folder = output / FOLDER
     images.denoiser.eval()
@@ -82,7 +93,9 @@ def compare(prompts: Sequence[str], scorer: Scorer | None, tie: float, output: P
         files = [f"{FOLDER}/{when}-{number}.png" for when in ("before", "after")]
         scores = [None if scorer is None else _score(scorer, prompt, output / file) for file in files]
         compared.append(
-            ComparedImages(prompt=prompt, before=files[0], after=files[1], score_before=scores[0], score_after=scores[1], tie=tie)
+            ComparedImages(
+                prompt=prompt, before=files[0], after=files[1], score_before=scores[0], score_after=scores[1], tie=tie
+            )
         )
     content = json.dumps([one.model_dump() for one in compared], ensure_ascii=False, indent=1)
     replace_file(output / IMAGES_FILE, content.encode())
@@ -98,5 +111,7 @@ def _score(scorer: Scorer, prompt: str, file: Path) -> float:
             t("the scorer fails on {file}: {kind}: {error}", file, type(error).__name__, error), where="samples.scorer"
         ) from error
     if not math.isfinite(score):
-        raise UserError(t("the scorer gives {score} for {file}", score, file), where="samples.scorer", fix="Return a finite number.")
+        raise UserError(
+            t("the scorer gives {score} for {file}", score, file), where="samples.scorer", fix="Return a finite number."
+        )
     return score

@@ -69,7 +69,9 @@ def know(
             run = unseen(Path(word))
             models, fresh = [run.before, run.after], run.questions(asked)
             if not fresh:
-                raise UserError("the model was trained on all of these questions", where="questions", fix="Give others.")
+                raise UserError(
+                    "the model was trained on all of these questions", where="questions", fix="Give others."
+                )
             if len(fresh) < len(asked):
                 notes.append(t("{n} questions left out: the model was trained on them.", len(asked) - len(fresh)))
             asked = fresh
@@ -79,14 +81,25 @@ def know(
 
         def ask(word: str, name: str, questions: Sequence[Example]) -> list[Recalled]:
             given = answers_in(sampled(word, name, questions, folder / "answers", settings, precision), n)
-            return [Recalled(replace(one, responses=given[key]), told) for one in questions if (key := formats.prompt_key(one)) in given]
+            return [
+                Recalled(replace(one, responses=given[key]), told)
+                for one in questions
+                if (key := formats.prompt_key(one)) in given
+            ]
 
         recalled = {name: ask(word, name, asked) for word, name in zip(models, names, strict=True)}
         notes += knowledge.doubts(recalled)
         records = knowledge.lessons(recalled[names[0]]) if len(models) == 1 else []
         if records:
             formats.write(records, folder / LESSONS)
-            notes.append(t("{n} records to learn from, for {methods}: {output}", len(records), "sft, dpo, knowpat", folder / LESSONS))
+            notes.append(
+                t(
+                    "{n} records to learn from, for {methods}: {output}",
+                    len(records),
+                    "sft, dpo, knowpat",
+                    folder / LESSONS,
+                )
+            )
         elif len(models) == 1:
             notes.append(t("There is nothing to learn from: the model knows none of these questions."))
         shares = {name: [one.shares for one in every] for name, every in recalled.items()}
@@ -108,10 +121,14 @@ def know_command(
     questions: Annotated[
         list[str],
         typer.Argument(
-            metavar="QUESTIONS", help="Questions, best with a `reference_answer`: a text file or any table.", show_default=False
+            metavar="QUESTIONS",
+            help="Questions, best with a `reference_answer`: a text file or any table.",
+            show_default=False,
         ),
     ],
-    model: Annotated[str, typer.Option(help="A model; or the folder of a run, for its model before and after.", show_default=False)],
+    model: Annotated[
+        str, typer.Option(help="A model; or the folder of a run, for its model before and after.", show_default=False)
+    ],
     n: Annotated[int, typer.Option("-n", min=2, help="Answers to each question.")],
     **given: Any,
 ) -> None:

@@ -96,7 +96,10 @@ class Recalled:
     def agree(self) -> list[bool]:
         """Which samples say what the facts before the question say."""
         told = told_to(self.example)
-        return [not no and support(self.example, text, told) >= AGREES for text, no in zip(self.texts, self.refused, strict=True)]
+        return [
+            not no and support(self.example, text, told) >= AGREES
+            for text, no in zip(self.texts, self.refused, strict=True)
+        ]
 
     @property
     def shares(self) -> dict[str, float]:
@@ -107,7 +110,8 @@ class Recalled:
         right, refused = float(np.mean(self.right)), float(np.mean(self.refused))
         if not self.has_answer:  # a line of the facts does not answer, but it is no invention
             no_inventions = [
-                no or (self.facts is not None and repeats(self.example, text)) for text, no in zip(self.texts, self.refused, strict=True)
+                no or (self.facts is not None and repeats(self.example, text))
+                for text, no in zip(self.texts, self.refused, strict=True)
             ]
             return {"invented": 1 - float(np.mean(no_inventions))}
         return {"right": right, "wrong": 1 - right - refused, "refused": refused, **found}
@@ -145,11 +149,14 @@ class Recalled:
         """The record to learn from, the better answer first; None where nothing is known to be better."""
         given, reference = self.example.responses, self.example.reference_answer
         right = sorted(
-            (one for one, good in zip(given, self.right, strict=True) if good), key=lambda one: (not one.finished, len(one.text))
+            (one for one, good in zip(given, self.right, strict=True) if good),
+            key=lambda one: (not one.finished, len(one.text)),
         )
         wrong = [one for one, good, no in zip(given, self.right, self.refused, strict=True) if not good and not no]
         honest = Response(self.not_known)
-        if self.facts and self.has_answer and not right and reference:  # it stands there, so not to know it is no better
+        if (
+            self.facts and self.has_answer and not right and reference
+        ):  # it stands there, so not to know it is no better
             right = [Response(reference)]
         if not self.has_answer or (self.state == "unknown" and not self.facts):
             return self._ranked([honest, *wrong[:1]])
@@ -162,7 +169,11 @@ class Recalled:
         if self.facts is None or not self.has_answer or (lesson := self.lesson()) is None:
             return None
         best, *_ = lesson.responses
-        answering = [one for one in self.facts.about(self.example.question) if support(self.example, best.text, str(one)) >= AGREES]
+        answering = [
+            one
+            for one in self.facts.about(self.example.question)
+            if support(self.example, best.text, str(one)) >= AGREES
+        ]
         if not answering:
             return None
         turns = without_facts(as_turns(self.example.prompt))
@@ -217,7 +228,9 @@ class Knowledge:
         return [own_row(example) for example in self._questions()]
 
     def _questions(self) -> Iterator[Example]:
-        for every, shares in zip(zip(*self.recalled.values(), strict=True), zip(*self.shares.values(), strict=True), strict=True):
+        for every, shares in zip(
+            zip(*self.recalled.values(), strict=True), zip(*self.shares.values(), strict=True), strict=True
+        ):
             of_each = zip(self.recalled, every, shares, strict=True)
             knows = {name: {"state": one.state, "answer": one.answer, **measured} for name, one, measured in of_each}
             yield replace(every[0].example, responses=(), meta={**every[0].example.meta, "knows": knows})
@@ -228,6 +241,10 @@ def doubts(recalled: Mapping[str, Sequence[Recalled]]) -> Iterator[str]:
     every = [one for each in recalled.values() for one in each]
     answers = [pair for one in every for pair in zip(one.example.responses, one.texts, strict=True)]
     if cut := sum(not (text or response.finished) for response, text in answers):
-        yield t("{n} of {all} answers were cut while the model was thinking: raise --max-new-tokens.", cut, len(answers))
+        yield t(
+            "{n} of {all} answers were cut while the model was thinking: raise --max-new-tokens.", cut, len(answers)
+        )
     if all(one.example.reference_answer is None for one in every):
-        yield t("No question has a reference_answer: `known` only means that the answers agree, and they can all be wrong.")
+        yield t(
+            "No question has a reference_answer: `known` only means that the answers agree, and they can all be wrong."
+        )

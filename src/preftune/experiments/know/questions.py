@@ -38,7 +38,13 @@ _LONGEST = 48
 
 
 def write_questions(
-    facts: str | Path, model: Model, *, n: int = 50, output: str | Path | None = None, seed: int = 0, precision: Precision = "auto"
+    facts: str | Path,
+    model: Model,
+    *,
+    n: int = 50,
+    output: str | Path | None = None,
+    seed: int = 0,
+    precision: Precision = "auto",
 ) -> Records:
     """Let a model write `n` questions to the documents in a folder, with their answers, as `preftune questions` does.
 
@@ -62,7 +68,9 @@ def written(facts: Facts, model: Model, *, n: int = 50, seed: int = 0, precision
     chosen = [every[at * len(every) // n] for at in range(n)] if n < len(every) else every
     about: dict[str, Passage] = {}
     settings: dict[str, Any] = {"max_new_tokens": _LONGEST, "precision": precision, "seed": seed}
-    asking = [Example(_ASK[is_chinese(one.text)].format(text=one), (), meta={"number": at}) for at, one in enumerate(chosen)]
+    asking = [
+        Example(_ASK[is_chinese(one.text)].format(text=one), (), meta={"number": at}) for at, one in enumerate(chosen)
+    ]
     for asked in sample(model, asking, n=math.ceil(n / len(chosen)), temperature=0.7, **settings):
         for response in asked.responses:
             question = _LABEL.sub("", response.text.strip().partition("\n")[0]).strip(' "*“”')
@@ -73,7 +81,10 @@ def written(facts: Facts, model: Model, *, n: int = 50, seed: int = 0, precision
     told = [Example(facts.tell([Message("user", question)]), ()) for question in about]
     made = []
     for answered in sample(model, told, n=1, temperature=0, **settings):
-        question, answer = answered.question, backed(facts, as_turns(answered.prompt), answered.responses[0].text.strip())
+        question, answer = (
+            answered.question,
+            backed(facts, as_turns(answered.prompt), answered.responses[0].text.strip()),
+        )
         if support(answered, answer, str(about[question])) >= AGREES:
             made.append(Example(question, (), reference_answer=answer, meta={"source": about[question].source}))
     return made[:n]
@@ -82,8 +93,13 @@ def written(facts: Facts, model: Model, *, n: int = 50, seed: int = 0, precision
 @command("preftune questions documents --model smollm2 --output questions.jsonl")
 @options.like(write_questions)
 def questions_command(
-    facts: Annotated[str, typer.Argument(metavar="DOCUMENTS", help="A folder with documents, or one of them.", show_default=False)],
-    model: Annotated[str, typer.Option(help="A folder, a Hub id, a .gguf file, smollm2, or https://HOST/v1#MODEL.", show_default=False)],
+    facts: Annotated[
+        str, typer.Argument(metavar="DOCUMENTS", help="A folder with documents, or one of them.", show_default=False)
+    ],
+    model: Annotated[
+        str,
+        typer.Option(help="A folder, a Hub id, a .gguf file, smollm2, or https://HOST/v1#MODEL.", show_default=False),
+    ],
     output: options.Output,
     n: Annotated[int, typer.Option("-n", min=1, help="Questions to write.")],
     **given: Any,
@@ -93,4 +109,10 @@ def questions_command(
     from preftune.cli.console import say
 
     made: Sequence[Example] = write_questions(facts, model, n=n, output=output, **given)
-    say(t("{n} questions: {output}. Read them before you use them: a model wrote them and their answers.", len(made), output))
+    say(
+        t(
+            "{n} questions: {output}. Read them before you use them: a model wrote them and their answers.",
+            len(made),
+            output,
+        )
+    )

@@ -46,7 +46,11 @@ class Checkpoints:
         method = METHODS.get(manifest.method) if manifest else None
         if manifest is None or method is None or method.policy_gradient is None:
             fix = "For other runs sample responses, score them twice, and give that file."
-            raise UserError("only runs of online methods, such as grpo or ppo, are trained against a judge", where=str(folder), fix=fix)
+            raise UserError(
+                "only runs of online methods, such as grpo or ppo, are trained against a judge",
+                where=str(folder),
+                fix=fix,
+            )
         self.folder, self.manifest = folder, manifest
         if not checkpoint.saved_steps(folder / CHECKPOINTS):
             raise UserError("this run has no checkpoints", where=str(folder), fix=KEEP)
@@ -54,8 +58,11 @@ class Checkpoints:
         changes = {
             "gold": parse(gold).model_dump(mode="json"),
             "rollout": {**rollout, "eval_n": n, "eval_temperature": rollout["temperature"], "asynchronous": False},
-            "reference_sync": None, "average": None, "watch_reference": True, "device": "auto",
-        }  # fmt: skip
+            "reference_sync": None,
+            "average": None,
+            "watch_reference": True,
+            "device": "auto",
+        }
         config = load_config(method.config, None, (), base={**manifest.config, **changes})
         assert isinstance(config, OnlineConfig)
         world = Processes.join(config.device)
@@ -66,7 +73,9 @@ class Checkpoints:
         """Give the policy the weights that it had after `step` of a run. It has those of the start until the first call."""
         if step != START:
             saved = checkpoint.load(checkpoint.step_path(folder / CHECKPOINTS, step)).everything(self.learner.owner)
-            known = {name: saved["model"].get(name, now) for name, now in self.learner.parameters.items()}  # another run has no critic
+            known = {
+                name: saved["model"].get(name, now) for name, now in self.learner.parameters.items()
+            }  # another run has no critic
             self.learner.restore_weights({**saved, "model": known})
 
     def require_alike(self, other: Path) -> None:
@@ -88,20 +97,28 @@ class Checkpoints:
         folder as they come; the same call continues after a stop.
         """
         folder = other or self.folder
-        steps = [*([START] if other is None else []), *(step for step in checkpoint.saved_steps(folder / CHECKPOINTS) if step != START)]
+        steps = [
+            *([START] if other is None else []),
+            *(step for step in checkpoint.saved_steps(folder / CHECKPOINTS) if step != START),
+        ]
         run, config = self.run, self.run.config
         asked = (run.held_out or run.prompts)[:prompts]
         assert run.judges.gold is not None
         facts = {
-            "prompts": digest([example.id for example in asked]), "n": config.rollout.eval_n, "gold": run.judges.gold.facts,
-            "seed": config.seed, **({} if other is None else {"judge": run.judges.judge.facts}),
-        }  # fmt: skip
+            "prompts": digest([example.id for example in asked]),
+            "n": config.rollout.eval_n,
+            "gold": run.judges.gold.facts,
+            "seed": config.seed,
+            **({} if other is None else {"judge": run.judges.judge.facts}),
+        }
         path = folder / "gold" / f"{digest(facts)[:8]}.jsonl"
 
         def judge(on_done: Callable[[int], None], should_stop: Callable[[], bool]) -> bool | None:
             on_done(len(journal.done))
             world = self.learner.world
-            sampler = RolloutSampler(config, self.learner.actor, run.tokenizer, [], [], console, should_stop, world, run.environment)
+            sampler = RolloutSampler(
+                config, self.learner.actor, run.tokenizer, [], [], console, should_stop, world, run.environment
+            )
             scorer = Scorer(config, run.tokenizer, run.judges, should_stop, world)
             with closing(sampler), suppress(Interrupted):
                 for step in steps:

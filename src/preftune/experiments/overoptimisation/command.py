@@ -14,7 +14,9 @@ from preftune.language import t
 
 @command("preftune overoptimisation runs/grpo")
 def overoptimisation(
-    source: Annotated[str, typer.Argument(metavar="RUN|FILE", help="Folder of an online run, or scored samples.", show_default=False)],
+    source: Annotated[
+        str, typer.Argument(metavar="RUN|FILE", help="Folder of an online run, or scored samples.", show_default=False)
+    ],
     gold: Annotated[
         str | None,
         typer.Option(
@@ -36,10 +38,14 @@ def overoptimisation(
     ] = 64,
     n: Annotated[int, typer.Option("-n", min=1, help="With --gold JUDGE: answers to each prompt.")] = 4,
     best: Annotated[
-        Path | None, typer.Option(help="With --gold JUDGE: write the model of the best checkpoint to this new folder.", show_default=False)
+        Path | None,
+        typer.Option(
+            help="With --gold JUDGE: write the model of the best checkpoint to this new folder.", show_default=False
+        ),
     ] = None,
     output: Annotated[
-        Path | None, typer.Option(help="Page to write. Default: overoptimisation.html in the run's folder.", show_default=False)
+        Path | None,
+        typer.Option(help="Page to write. Default: overoptimisation.html in the run's folder.", show_default=False),
     ] = None,
 ) -> None:
     """Compare the score that was optimised with a gold score, and find the checkpoint to take (arXiv 2210.10760)."""
@@ -49,7 +55,16 @@ def overoptimisation(
     from preftune.cli.console import progress_console, say
     from preftune.data import formats
     from preftune.evaluation.reports.page import save
-    from preftune.experiments.overoptimisation.curves import GoldCurve, at_equal_kl, fit, of_rows, of_run, of_samples, plain, sentence
+    from preftune.experiments.overoptimisation.curves import (
+        GoldCurve,
+        at_equal_kl,
+        fit,
+        of_rows,
+        of_run,
+        of_samples,
+        plain,
+        sentence,
+    )
     from preftune.experiments.overoptimisation.page import page
     from preftune.runs.durable import replace_file
     from preftune.statistics import as_json
@@ -69,7 +84,10 @@ def overoptimisation(
             checkpoints.require_alike(other)
         rows = checkpoints.judged(progress_console(), prompts)
         curve = of_rows(rows)
-        others = {other.name: of_rows([rows[0], *checkpoints.judged(progress_console(), prompts, other)]) for other in beside or ()}
+        others = {
+            other.name: of_rows([rows[0], *checkpoints.judged(progress_console(), prompts, other)])
+            for other in beside or ()
+        }
     else:
         curve = of_run(folder) if run else of_samples(formats.read(source).examples, proxy, gold or "gold")
     found = fit(curve)
@@ -84,7 +102,9 @@ def overoptimisation(
     if best is not None:
         step = int(curve.steps[curve.best])
         if step == START:
-            say(t("No checkpoint is better than the model that training started from, so nothing is written to --best."))
+            say(
+                t("No checkpoint is better than the model that training started from, so nothing is written to --best.")
+            )
         else:
             checkpoints.save(step, best)
             say(t("Model of step {step}: {best}", step, best))

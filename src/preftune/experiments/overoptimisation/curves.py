@@ -159,22 +159,30 @@ def of_run(folder: Path) -> GoldCurve:
     try:
         return of_rows(rows)
     except ValueError:
-        fix = (
-            "Name a judge now, which scores the checkpoints: --gold JUDGE. Or train with gold=JUDGE: it is only watched, never trained on."
-        )
+        fix = "Name a judge now, which scores the checkpoints: --gold JUDGE. Or train with gold=JUDGE: it is only watched, never trained on."
         raise UserError("this run has no gold scores beside its scores and KL", where=str(folder), fix=fix) from None
 
 
 def of_rows(rows: Sequence[Mapping[str, Any]]) -> GoldCurve:
     """The curve of metrics with `step`, `score`, `gold` and the KL; `gold_low` and `gold_high` if known. ValueError if none has all."""
-    rows = [row for row in rows if all(isinstance(row.get(key), int | float) for key in ("gold", "score")) and _kl(row) is not None]
+    rows = [
+        row
+        for row in rows
+        if all(isinstance(row.get(key), int | float) for key in ("gold", "score")) and _kl(row) is not None
+    ]
     if not rows:
         raise ValueError("no row has a score, a gold score and a KL")
     column = lambda key: np.array([row[key] for row in rows], dtype=float)
     kl, start = np.array([_kl(row) for row in rows], dtype=float), rows[0]["gold"]
     low, high = (column(key) - start if all(key in row for row in rows) else None for key in ("gold_low", "gold_high"))
     return GoldCurve(
-        "rl", np.sqrt(np.maximum(kl, 0)), column("score") - rows[0]["score"], column("gold") - start, column("step"), low, high
+        "rl",
+        np.sqrt(np.maximum(kl, 0)),
+        column("score") - rows[0]["score"],
+        column("gold") - start,
+        column("step"),
+        low,
+        high,
     )
 
 
@@ -194,18 +202,34 @@ def of_samples(examples: Sequence[Example], proxy: str, gold: str) -> GoldCurve:
             fix="Score the samples twice: `preftune score ... --attribute NAME`.",
         )
     each_n = sizes(min(len(p) for p, _ in both))
-    table = lambda which: np.array([[best_of_n_value(one[0].tolist(), one[which].tolist(), n) for one in both] for n in each_n])
+    table = lambda which: np.array(
+        [[best_of_n_value(one[0].tolist(), one[which].tolist(), n) for one in both] for n in each_n]
+    )
     proxies, golds = (each - each[0] for each in (table(0), table(1)))  # gains of each prompt
     gains = [clustered_mean_ci(each) for each in golds]
     distance = np.sqrt([best_of_n_kl_bound(n) for n in each_n])
     low, high = np.array([[gain.low, gain.high] for gain in gains]).T
     covariance = np.cov(golds) / len(both) if len(both) > 1 else None
-    return GoldCurve("best_of_n", distance, proxies.mean(1), golds.mean(1), np.array(each_n, dtype=float), low, high, covariance, len(both))
+    return GoldCurve(
+        "best_of_n",
+        distance,
+        proxies.mean(1),
+        golds.mean(1),
+        np.array(each_n, dtype=float),
+        low,
+        high,
+        covariance,
+        len(both),
+    )
 
 
 def plain(curve: GoldCurve) -> dict[str, list[float]]:
     """The points of a curve as JSON data."""
-    return {name: values.tolist() for name, values in vars(curve).items() if isinstance(values, np.ndarray) and values.ndim == 1}
+    return {
+        name: values.tolist()
+        for name, values in vars(curve).items()
+        if isinstance(values, np.ndarray) and values.ndim == 1
+    }
 
 
 def at_equal_kl(name: str, curve: GoldCurve, other_name: str, other: GoldCurve) -> str:
@@ -218,9 +242,15 @@ def at_equal_kl(name: str, curve: GoldCurve, other_name: str, other: GoldCurve) 
 
     text = "At a KL of {kl:.3g} nats {a} gained {score:+.3g} (gold {gold:+.3g}), and {b} {score_b:+.3g} (gold {gold_b:+.3g})."
     return t(
-        text, kl=at**2, a=name, score=gain(curve, curve.proxy), gold=gain(curve, curve.gold),
-        b=other_name, score_b=gain(other, other.proxy), gold_b=gain(other, other.gold),
-    )  # fmt: skip
+        text,
+        kl=at**2,
+        a=name,
+        score=gain(curve, curve.proxy),
+        gold=gain(curve, curve.gold),
+        b=other_name,
+        score_b=gain(other, other.proxy),
+        gold_b=gain(other, other.gold),
+    )
 
 
 def sentence(curve: GoldCurve, found: Fit | None) -> str:
@@ -232,7 +262,9 @@ def sentence(curve: GoldCurve, found: Fit | None) -> str:
         seen += t(", the last point: no over-optimisation is seen.")
     else:
         rose = curve.proxy[-1] > curve.proxy[best]
-        fell = "{n:.3g}, while the optimised score went on rising" if rose else "{n:.3g}, and the optimised score fell too"
+        fell = (
+            "{n:.3g}, while the optimised score went on rising" if rose else "{n:.3g}, and the optimised score fell too"
+        )
         seen += t(". After that it fell by {fell}.", t(fell, curve.gold[best] - curve.gold[-1]))
     if found is None:
         return seen + t(" There are too few points to fit a curve.")

@@ -24,7 +24,10 @@ def page(curve: GoldCurve, found: Fit | None, title: str, others: Mapping[str, G
         "low": curve.low,
         "high": curve.high,
     }
-    rows = [{name: None if values is None else values[n].item() for name, values in columns.items()} for n in range(len(curve.steps))]
+    rows = [
+        {name: None if values is None else values[n].item() for name, values in columns.items()}
+        for n in range(len(curve.steps))
+    ]
     template = environment().get_template("overoptimisation.html")
     return template.render(
         title=title,
@@ -52,9 +55,15 @@ def figures(curve: GoldCurve, found: Fit | None, runs: Mapping[str, GoldCurve]) 
         gold.append(Series("fitted curve (2210.10760)", np.square(grid).tolist(), fitted.tolist()))
     charts = (
         ("Optimised score", "Gain since the start, by the judge that was optimised.", optimised),
-        ("Gold score", "Gain since the start, by the better judge." + (" Band: 95% interval." if curve.low is not None else ""), gold),
+        (
+            "Gold score",
+            "Gain since the start, by the better judge." + (" Band: 95% interval." if curve.low is not None else ""),
+            gold,
+        ),
     )
-    draw = lambda title, series: line_chart(series, title=title, x_label="KL from the first policy, in nats", root_x=True, mark=mark)
+    draw = lambda title, series: line_chart(
+        series, title=title, x_label="KL from the first policy, in nats", root_x=True, mark=mark
+    )
     return [{"title": title, "explain": explain, "svg": draw(title, series)} for title, explain, series in charts]
 
 

@@ -25,14 +25,18 @@ class QuickstartConfig(Section):
     )
     model: Text = Field(BUNDLED, description="Language model to train: a folder, a Hub id, a .gguf file, or smollm2.")
     output: Text = Field("runs/quickstart", description="Output folder.")
-    seed: int = Field(0, ge=0, lt=2**31, description="Random seed: which records are held out, data order, new weights.")
+    seed: int = Field(
+        0, ge=0, lt=2**31, description="Random seed: which records are held out, data order, new weights."
+    )
     epochs: Positive = Field(1, description="Passes over the data in each stage: more take longer and can teach more.")
     sft: Literal["auto", "all", "preferred"] = Field(
         "auto",
         description="Responses that SFT learns from: the preferred ones, or all, which leaves the choice to the preferences; "
         "auto = all for the bundled questions to a shop, else preferred.",
     )
-    precision: Precision = Field("auto", description="Number format of the computation; auto = bf16 where the hardware has it.")
+    precision: Precision = Field(
+        "auto", description="Number format of the computation; auto = bf16 where the hardware has it."
+    )
 
     @property
     def about_tone(self) -> bool:

@@ -71,7 +71,8 @@ def fits(model: LanguageModel, answers: Sequence[Generated]) -> NDArray[np.bool_
     others = [*answers[1:], *answers[:1]]
     own = response_values(model, [answer.record() for answer in answers])
     moved = response_values(
-        model, [replace(answer, prompt_ids=other.prompt_ids).record() for answer, other in zip(answers, others, strict=True)]
+        model,
+        [replace(answer, prompt_ids=other.prompt_ids).record() for answer, other in zip(answers, others, strict=True)],
     )
     return np.concatenate(own) > np.concatenate(moved)
 
@@ -86,9 +87,19 @@ def nearer_to_preferred(scores: ArrayLike, preferred: ArrayLike, rejected: Array
 
 
 STIFF = (
-    "be advised", "please note", "kindly", "we regret", "we apologise", "in accordance with", "requested to", "subject to", "upon",
-    "prior to", "the article", "the responsible department",
-)  # fmt: skip
+    "be advised",
+    "please note",
+    "kindly",
+    "we regret",
+    "we apologise",
+    "in accordance with",
+    "requested to",
+    "subject to",
+    "upon",
+    "prior to",
+    "the article",
+    "the responsible department",
+)
 STIFF_CHINESE = ("敬请", "烦请", "深表", "予以", "特此", "知悉", "依据", "为准", "本公司", "该商品")
 """Phrases of office language. Every stiff answer of the samples has one of them, and no friendly answer has any."""
 MOST_REPEATED = 0.3
@@ -126,7 +137,10 @@ def repeated(answers: Sequence[Generated]) -> NDArray[np.bool_]:
     """Which answers repeat themselves or each other."""
     copies = Counter(answer.ids for answer in answers)
     most = lambda answer: 1 if len(answer.ids) >= SHORT else max(1, MOST_EQUAL * len(answers))
-    return np.array([copies[answer.ids] > most(answer) or repetition([answer.ids]) > MOST_REPEATED for answer in answers], dtype=bool)
+    return np.array(
+        [copies[answer.ids] > most(answer) or repetition([answer.ids]) > MOST_REPEATED for answer in answers],
+        dtype=bool,
+    )
 
 
 def faults(answers: Sequence[Generated], fitting: NDArray[np.bool_] | None = None) -> list[str]:
@@ -138,11 +152,16 @@ def faults(answers: Sequence[Generated], fitting: NDArray[np.bool_] | None = Non
 
 
 def _tones(answers: Sequence[Generated], _: Sequence[Example]) -> list[str]:
-    return [fault or ("stiff" if is_stiff(answer.text) else "friendly") for answer, fault in zip(answers, faults(answers), strict=True)]
+    return [
+        fault or ("stiff" if is_stiff(answer.text) else "friendly")
+        for answer, fault in zip(answers, faults(answers), strict=True)
+    ]
 
 
 def _right(answers: Sequence[Generated], examples: Sequence[Example]) -> list[str]:
-    check = lambda answer, example: "right" if is_right(answer.text, example.reference_answer, example.question) else "wrong"
+    check = lambda answer, example: (
+        "right" if is_right(answer.text, example.reference_answer, example.question) else "wrong"
+    )
     return [*map(check, answers, examples)]
 
 
@@ -176,7 +195,9 @@ def likeness(score: Callable[[Sequence[Generated]], ArrayLike], preferred: Array
     """Good is what a judge scores nearer to the preferred than to the rejected answer; these are their scores, one for each question."""
     like, unlike = "like the preferred answer", "like the rejected answer"
     return Rule(
-        lambda answers, _: [like if near else unlike for near in nearer_to_preferred(score(answers), preferred, rejected)],
+        lambda answers, _: [
+            like if near else unlike for near in nearer_to_preferred(score(answers), preferred, rejected)
+        ],
         like,
         "Are the answers like the preferred ones in the data?",
         "The data have a preferred and a rejected answer to each of these questions. A reward model that learned from other questions "

@@ -19,7 +19,9 @@ from preftune.language import of_environment, t
 def quickstart(
     words: Annotated[
         list[str] | None,
-        typer.Argument(metavar="KEY=VALUE", help="data, model, output, seed, epochs, ...; or --key value.", show_default=False),
+        typer.Argument(
+            metavar="KEY=VALUE", help="data, model, output, seed, epochs, ...; or --key value.", show_default=False
+        ),
     ] = None,
 ) -> None:
     """Teach a small model a friendly tone from preferences, and show what each stage changed, in a few minutes."""
@@ -37,7 +39,9 @@ def quickstart(
     elif config.about_tone and config.model == CHINESE_MODEL:
         length = t(" It takes about ten minutes on two CPU cores, and the first time a download of 1.5 GB.")
     # this and a missing model are told at once: PyTorch takes seconds to load
-    progress_console().print(t(intro, config.model, ", ".join(config.data.path)) + length, soft_wrap=True, highlight=False)
+    progress_console().print(
+        t(intro, config.model, ", ".join(config.data.path)) + length, soft_wrap=True, highlight=False
+    )
     if config.model in (BUNDLED, CHINESE_MODEL):
         require_model(hub_name(config.model))
     from preftune.experiments.quickstart.run import quickstart as run

@@ -138,7 +138,9 @@ def divide(config: QuickstartConfig, output: Path) -> list[str]:
     prompts = len({formats.prompt_key(record) for record in records})
     if prompts < FEWEST:
         what = "the quickstart needs at least {least} prompts with a better and a worse response, and there are {n}"
-        raise UserError(t(what, FEWEST, prompts), where=", ".join(config.data.path), fix="Add pairs, or responses with scores.")
+        raise UserError(
+            t(what, FEWEST, prompts), where=", ".join(config.data.path), fix="Add pairs, or responses with scores."
+        )
     rest, test = formats.split_by_prompt(records, min(SHARE, HELD_OUT / prompts), config.seed)
     policy, judge = formats.split_by_prompt(rest, 0.5, config.seed)
     parts = dict(zip(PARTS, (policy, judge, test), strict=True))
@@ -147,7 +149,9 @@ def divide(config: QuickstartConfig, output: Path) -> list[str]:
     unused = len(dataset.examples) - len(records)
     chinese = sum(bool(re.search(r"[\u4e00-\u9fff]", record.question)) for record in records)
     english = "Most of these questions are in Chinese, and {model} speaks only English. For a model that speaks Chinese: model={other}"
-    about = "{n:,} prompts: {policy:,} for the language model, {judge:,} for the reward model, and {test:,} for the test."
+    about = (
+        "{n:,} prompts: {policy:,} for the language model, {judge:,} for the reward model, and {test:,} for the test."
+    )
     return [
         *dataset.account.lines(),
         *dataset.losses(),

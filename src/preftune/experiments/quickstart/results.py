@@ -16,7 +16,16 @@ from numpy.typing import NDArray
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
 from preftune.evaluation.preferences import lengths_of, pairs_of
-from preftune.evaluation.reports.contents import Generation, Meta, Metric, Quickstart, ReportSection, ReportStage, ReportTurn, Scores
+from preftune.evaluation.reports.contents import (
+    Generation,
+    Meta,
+    Metric,
+    Quickstart,
+    ReportSection,
+    ReportStage,
+    ReportTurn,
+    Scores,
+)
 from preftune.experiments.quickstart import BUNDLED, QuickstartConfig, plan
 from preftune.experiments.quickstart.answers import Generated, Rule
 from preftune.language import t
@@ -62,7 +71,11 @@ class HeldOut:
         """The most preferred response in the data to each answered prompt."""
         texts = list[Generated]()
         for record, best in ((self.tokenized[i], self.pair(i)[0]) for i in self.answered):
-            texts.append(Generated(tuple(record.prompt.tolist()), tuple(record.responses[best].tolist()), "", record.finished[best]))
+            texts.append(
+                Generated(
+                    tuple(record.prompt.tolist()), tuple(record.responses[best].tolist()), "", record.finished[best]
+                )
+            )
         return texts
 
 
@@ -87,7 +100,10 @@ class Measured:
     @property
     def scores(self) -> Mapping[str, Floats]:
         """1 for each good response, else 0."""
-        return {name: np.array([mark == self.rule.good for mark in marks], dtype=float) for name, marks in self.marks.items()}
+        return {
+            name: np.array([mark == self.rule.good for mark in marks], dtype=float)
+            for name, marks in self.marks.items()
+        }
 
     @property
     def places(self) -> list[str]:
@@ -105,12 +121,19 @@ class _Figures:
     def __init__(self) -> None:
         self.values: dict[str, object] = {}
 
-    def add(self, key: str, name: str, estimate: Estimate, values: Floats, places: Sequence[str], explain: str, unit: str) -> Metric:
-        by_place = {f"{place} ({i})": round(float(value), 6) for i, (place, value) in enumerate(zip(places, values, strict=True), 1)}
+    def add(
+        self, key: str, name: str, estimate: Estimate, values: Floats, places: Sequence[str], explain: str, unit: str
+    ) -> Metric:
+        by_place = {
+            f"{place} ({i})": round(float(value), 6)
+            for i, (place, value) in enumerate(zip(places, values, strict=True), 1)
+        }
         self.values[key] = {"name": name, "value": estimate.value, "values": by_place}
         low, high = as_json([estimate.low, estimate.high])
         source = f"measurements.json#/{key}/value"
-        return Metric(name=name, value=estimate.value, low=low, high=high, n=estimate.n, unit=unit, explain=explain, source=source)
+        return Metric(
+            name=name, value=estimate.value, low=low, high=high, n=estimate.n, unit=unit, explain=explain, source=source
+        )
 
     def share(self, key: str, name: str, good: Floats, places: Sequence[str], explain: str = "") -> Metric:
         """The share of ones among the values."""
@@ -131,7 +154,9 @@ def summarise(config: QuickstartConfig, measured: Measured, seconds: float) -> Q
     if sense:
         headline = about_likeness(before, after, by_all, *agreement.metrics, *sense[0].metrics)
     else:
-        headline = about_tone(sft, after, by_preferences) if config.about_tone else about_right_answers(before, after, by_all)
+        headline = (
+            about_tone(sft, after, by_preferences) if config.about_tone else about_right_answers(before, after, by_all)
+        )
     replace_file(output / "measurements.json", json.dumps(figures.values, indent=1, ensure_ascii=False).encode())
     return Quickstart(
         headline=headline.sentence,
@@ -174,7 +199,9 @@ def _good_answers(figures: _Figures, measured: Measured) -> ReportSection:
 
     def share(name: str, title: str) -> Metric:
         cut = sum(not answer.finished for answer in measured.written[name])
-        explain = t("{n} answers were not finished after {tokens} tokens", cut, measured.held.longest_answer) if cut else ""
+        explain = (
+            t("{n} answers were not finished after {tokens} tokens", cut, measured.held.longest_answer) if cut else ""
+        )
         return figures.share(f"share_{name}", t(rule.share, t(title)), good[name], places, explain)
 
     def change(key: str, name: str, first: str) -> Metric:
@@ -182,8 +209,13 @@ def _good_answers(figures: _Figures, measured: Measured) -> ReportSection:
         estimate = paired_difference_ci(good["dpo"], good[first])
         return figures.add(key, name, estimate, good["dpo"] - good[first], places, explain, "proportion")
 
-    changes = (change("by_preferences", "Change by preferences alone", "sft"), change("by_all", "Change by all stages", "base"))
-    return ReportSection(title=rule.title, text=rule.text, chance=None, metrics=(*starmap(share, TITLES.items()), *changes))
+    changes = (
+        change("by_preferences", "Change by preferences alone", "sft"),
+        change("by_all", "Change by all stages", "base"),
+    )
+    return ReportSection(
+        title=rule.title, text=rule.text, chance=None, metrics=(*starmap(share, TITLES.items()), *changes)
+    )
 
 
 def _sense(figures: _Figures, measured: Measured) -> ReportSection:
@@ -210,18 +242,31 @@ def _agreement(figures: _Figures, measured: Measured) -> tuple[Metric, ...]:
 
     def figure(key: str, name: str, values: Values, explain: str) -> Metric:
         margins = pairs.gaps(values)
-        return figures.add(key, name, accuracy_ci(margins, pairs.of(held.prompts)), margins, places, explain, "accuracy")
+        return figures.add(
+            key, name, accuracy_ci(margins, pairs.of(held.prompts)), margins, places, explain, "accuracy"
+        )
 
     return (
         figure("reward_accuracy", "Reward model", measured.rewards, "the preferred answer gets the higher score"),
-        figure("length_accuracy", "Baseline: always the longer answer", lengths_of(held.tokenized), "a model should do better than this"),
+        figure(
+            "length_accuracy",
+            "Baseline: always the longer answer",
+            lengths_of(held.tokenized),
+            "a model should do better than this",
+        ),
     )
 
 
 def _generations(measured: Measured) -> tuple[Generation, ...]:
     """All held-out prompts with every model's answer. The first one opens the report; `EXAMPLE` says how it is chosen."""
-    by_all, by_preferences, preferred = measured.better("base"), measured.better("sft"), measured.held.preferred_answers()
-    better = next((chosen for chosen in map(np.flatnonzero, (by_all & by_preferences, by_all)) if chosen.size), np.arange(1))
+    by_all, by_preferences, preferred = (
+        measured.better("base"),
+        measured.better("sft"),
+        measured.held.preferred_answers(),
+    )
+    better = next(
+        (chosen for chosen in map(np.flatnonzero, (by_all & by_preferences, by_all)) if chosen.size), np.arange(1)
+    )
     first = max(better.tolist(), key=lambda i: _closeness(measured.written["dpo"][i], preferred[i]))
     return tuple(_generation(measured, i) for i in (first, *(i for i in range(len(by_all)) if i != first)))
 
@@ -236,9 +281,14 @@ def _generation(measured: Measured, number: int) -> Generation:
     prompt = measured.held.examples[measured.held.answered[number]].prompt
     answers = {name: own[number] for name, own in measured.written.items()}
     before, sft, after = (answers[name].text + ("" if answers[name].finished else " …") for name in TITLES)
-    scored = {when: float(measured.scores[name][number]) for when, name in zip(("before", "sft", "after"), TITLES, strict=True)}
+    scored = {
+        when: float(measured.scores[name][number])
+        for when, name in zip(("before", "sft", "after"), TITLES, strict=True)
+    }
     return Generation(
-        prompt=prompt if isinstance(prompt, str) else tuple(ReportTurn(role=turn.role, content=turn.content) for turn in prompt),
+        prompt=prompt
+        if isinstance(prompt, str)
+        else tuple(ReportTurn(role=turn.role, content=turn.content) for turn in prompt),
         before=before,
         sft=sft,
         after=after,
@@ -282,9 +332,17 @@ def about_right_answers(before: Metric, after: Metric, gain: Metric) -> Headline
 def about_tone(before: Metric, after: Metric, gain: Metric) -> Headline:
     """What the shares of friendly answers say, after SFT and after the preferences; `gain` is their difference."""
     shares = t("{after:.0%} of its answers are friendly, before {before:.0%}.", after.value, before.value)
-    change = "" if gain.value is None else t(" The preferences changed the share by {n} percentage points.", _points(gain.value))
-    measured = t("A small model answered the same {n} new questions before and after it learned from preferences.", gain.n)
-    return Headline((_claim(gain) or t("It learned the tone from preferences: ")) + shares, measured + change + _interval(gain))
+    change = (
+        ""
+        if gain.value is None
+        else t(" The preferences changed the share by {n} percentage points.", _points(gain.value))
+    )
+    measured = t(
+        "A small model answered the same {n} new questions before and after it learned from preferences.", gain.n
+    )
+    return Headline(
+        (_claim(gain) or t("It learned the tone from preferences: ")) + shares, measured + change + _interval(gain)
+    )
 
 
 def about_likeness(
@@ -296,9 +354,7 @@ def about_likeness(
     `longer` is how often that is the longer one: a judge that is no better than this may only look at length.
     """
     if (judge.low or 0) <= 0.5:
-        unclear = (
-            "The data do not show clearly which answers are better: a reward model finds the preferred one in {share:.0%} of new pairs."
-        )
+        unclear = "The data do not show clearly which answers are better: a reward model finds the preferred one in {share:.0%} of new pairs."
         advice = t("Guessing finds 50%. Check which column was taken for the better answers. More rows help, too.")
         return Headline(t(unclear, judge.value), advice)
     like, claim = t("{share:.0%} of its answers are like the preferred ones", after.value), _claim(gain)
@@ -309,14 +365,19 @@ def about_likeness(
     count = sound.n or 0
     faulty = count - round((sound.value or 0) * count)
     wrong = t("{n} of {all} make little sense", faulty, count)
-    why = t(" Answers make little sense if they do not end, repeat others or fit any question. A larger model and more rows help.")
+    why = t(
+        " Answers make little sense if they do not end, repeat others or fit any question. A larger model and more rows help."
+    )
     mostly, clearly_more = 2 * faulty > count, (sound.high or 0) < (sound_in_data.low or 0)
     if mostly and clearly_more:
         return Headline(t("Most of its answers are no use: {wrong}.", wrong), _compared(gain) + why)
     if max(longer.value or 0, 1 - (longer.value or 0)) >= (judge.low or 0):
         return Headline(t("{like}, but this may be about length alone.", like), _compared(gain))
     if mostly or (sound.high or 0) < (sound_in_data.value or 0):
-        return Headline(t("{shares}, but {wrong}{rest}.", shares, wrong, t(", as in the data") if mostly else ""), _compared(gain) + why)
+        return Headline(
+            t("{shares}, but {wrong}{rest}.", shares, wrong, t(", as in the data") if mostly else ""),
+            _compared(gain) + why,
+        )
     return Headline(shares + t("."), _compared(gain))
 
 
@@ -327,7 +388,11 @@ def _claim(gain: Metric) -> str:
 
 def _compared(gain: Metric) -> str:
     change = "" if gain.value is None else t(" The change is {n} percentage points.", _points(gain.value))
-    return t("It got the same {n} questions before and after training. None was in the training data.", gain.n) + change + _interval(gain)
+    return (
+        t("It got the same {n} questions before and after training. None was in the training data.", gain.n)
+        + change
+        + _interval(gain)
+    )
 
 
 def _interval(gain: Metric) -> str:

@@ -38,7 +38,9 @@ def quickstart(config: QuickstartConfig, console: Console) -> None:
     """Run all stages into `config.output` and write `report.html`. Finished stages are not repeated."""
     output, device = Path(config.output), find_device()
     if config.model == BUNDLED and device.type == "cpu" and compute_dtype(config.precision, device) == torch.bfloat16:
-        torch.set_num_threads(1)  # bf16 products of so small a model are done before a second thread is awake: two threads take longer
+        torch.set_num_threads(
+            1
+        )  # bf16 products of so small a model are done before a second thread is awake: two threads take longer
     source = load.locate(config.model)
     Path(source.whole)  # what must be downloaded comes before anything else
     start, earlier = time.monotonic(), _logged_seconds(output)
@@ -61,7 +63,9 @@ def quickstart(config: QuickstartConfig, console: Console) -> None:
     content = summarise(config, measured, earlier + seconds)
     replace_file(output / EVALUATION_FILE, content.model_dump_json(indent=1).encode())
     page = write_quickstart(output)
-    console.print(t("\n[bold]{headline}[/bold] {detail}", content.headline, content.detail), soft_wrap=True, highlight=False)
+    console.print(
+        t("\n[bold]{headline}[/bold] {detail}", content.headline, content.detail), soft_wrap=True, highlight=False
+    )
     console.print(t("\nDone in {seconds:.0f} seconds. Open {page}", seconds, page), soft_wrap=True, highlight=False)
     console.print("Next:")
     for line in content.next:
@@ -100,7 +104,9 @@ def _held_out(output: Path, tokenizer: ChatTokenizer) -> HeldOut:
     return HeldOut(tokenized, examples, prompts, [i for i, prompt in enumerate(prompts) if prompt not in prompts[:i]])
 
 
-def _answers(name: str, config: QuickstartConfig, held: HeldOut, tokenizer: ChatTokenizer, console: Console) -> list[Generated]:
+def _answers(
+    name: str, config: QuickstartConfig, held: HeldOut, tokenizer: ChatTokenizer, console: Console
+) -> list[Generated]:
     """One model's answers to the held-out prompts. The first ones are printed: they show what the last stage changed."""
     device = find_device()
     path = config.model if name == "base" else str(Path(config.output) / name / "final")
@@ -117,7 +123,9 @@ def _answers(name: str, config: QuickstartConfig, held: HeldOut, tokenizer: Chat
     return written
 
 
-def _measured(config: QuickstartConfig, held: HeldOut, tokenizer: ChatTokenizer, answers: dict[str, list[Generated]]) -> Measured:
+def _measured(
+    config: QuickstartConfig, held: HeldOut, tokenizer: ChatTokenizer, answers: dict[str, list[Generated]]
+) -> Measured:
     """Judge all answers, and let the reward model score the held-out responses."""
     device = find_device()
     compute = compute_dtype(config.precision, device)
@@ -127,9 +135,13 @@ def _measured(config: QuickstartConfig, held: HeldOut, tokenizer: ChatTokenizer,
     if rule is None:
         records = lambda written: [answer.ended(tokenizer.turn_end).record() for answer in written]
         pairs = [(rewards[i][better], rewards[i][worse]) for i in held.answered for better, worse in [held.pair(i)]]
-        rule = likeness(lambda written: np.concatenate(response_values(judge, records(written))), *zip(*pairs, strict=True))
+        rule = likeness(
+            lambda written: np.concatenate(response_values(judge, records(written))), *zip(*pairs, strict=True)
+        )
         base = open_policy(config.model, compute=compute, device=device)
-        wrong, wrong_in_data = (faults(written, fits(base, written)) for written in (answers["dpo"], held.preferred_answers()))
+        wrong, wrong_in_data = (
+            faults(written, fits(base, written)) for written in (answers["dpo"], held.preferred_answers())
+        )
     asked = [held.examples[i] for i in held.answered]
     marks = {name: rule.marks(written, asked) for name, written in answers.items()}
     return Measured(held, rewards, answers, rule, marks, wrong, wrong_in_data)

@@ -31,7 +31,8 @@ class WeakOptions(Section):
     """Settings of a weak-to-strong run."""
 
     learns: Literal["reward", "reward_outcome"] = Field(
-        "reward", description="what all models learn: which response is better (reward), or whether a response is right (reward_outcome)"
+        "reward",
+        description="what all models learn: which response is better (reward), or whether a response is right (reward_outcome)",
     )
     confidence: float = Field(
         0.5,

@@ -82,10 +82,14 @@ class WeakToStrongRun(PreparedRun):
             train(method, own, console)
         answers = judged(self.held_out, job, config)
         replace_file(job.output / ITEMS, "".join(json.dumps(row) + "\n" for row in answers).encode())
-        result = as_json({name: {"value": one.value, "low": one.low, "high": one.high} for name, one in compare(answers).items()})
+        result = as_json(
+            {name: {"value": one.value, "low": one.low, "high": one.high} for name, one in compare(answers).items()}
+        )
         replace_file(job.output / RESULT_FILE, json.dumps(result, indent=1).encode())
         console.print(f"\n{sentence(result)}", soft_wrap=True)
-        job.log(len(MODELS), "eval", {key: value["value"] for key, value in result.items() if value["value"] is not None})
+        job.log(
+            len(MODELS), "eval", {key: value["value"] for key, value in result.items() if value["value"] is not None}
+        )
         shutil.rmtree(job.output / FINAL, ignore_errors=True)
         shutil.copytree(job.output / "student" / FINAL, job.output / FINAL)
 
@@ -115,7 +119,9 @@ def _require_judgements(held_out: Sequence[Example], config: WeakConfig) -> None
         needs = METHODS[config.method.learns].needs
         fix = "Set method.learns to what the records have: comparisons, or labels."
         raise UserError(
-            t("no held-out record has what the models learn: {needs}", needs), where="eval_data" if config.eval_data else "data", fix=fix
+            t("no held-out record has what the models learn: {needs}", needs),
+            where="eval_data" if config.eval_data else "data",
+            fix=fix,
         )
 
 
@@ -124,14 +130,24 @@ def _config(config: WeakConfig, model: str, data: Sequence[str]) -> tuple[RunCon
     settings = config.method
     method = METHODS[settings.learns]
     own: dict[str, Any] = {
-        "use": method.name, "model": config.weak_model if model == "weak" else config.model,
-        "data": {"path": list(data), **{name: getattr(config.data, name) for name in ("template", "system", "on_error")}},
+        "use": method.name,
+        "model": config.weak_model if model == "weak" else config.model,
+        "data": {
+            "path": list(data),
+            **{name: getattr(config.data, name) for name in ("template", "system", "on_error")},
+        },
         "output": str(Path(config.output) / model),
         "method": {"confidence": settings.confidence} if model == "student" else {},
-    }  # fmt: skip
+    }
     if model == "weak" and config.weak_lr is not None:
         own["lr"] = config.weak_lr
-    alone: dict[str, Any] = {"eval_data": None, "eval_fraction": 0.0, "eval_every": None, "best_metric": None, "early_stopping": None}
+    alone: dict[str, Any] = {
+        "eval_data": None,
+        "eval_fraction": 0.0,
+        "eval_every": None,
+        "best_metric": None,
+        "early_stopping": None,
+    }
     alone |= {"best_mode": "min", "resume": "auto", "restart": False, "report_to": (), "show_responses": 0}
     shared = config.model_dump(mode="json", include=set(RunConfig.model_fields))
     return load_config(method.config, None, base={**shared, **own, **alone}), method.name
@@ -143,7 +159,9 @@ def _write_records(path: Path, examples: Any) -> None:
         formats.write(examples() if callable(examples) else examples, path)
 
 
-def _scores(model: Path, examples: Sequence[Example], job: Job, config: WeakConfig) -> tuple[list[TokenizedRecord], Values]:
+def _scores(
+    model: Path, examples: Sequence[Example], job: Job, config: WeakConfig
+) -> tuple[list[TokenizedRecord], Values]:
     """The records that the model can read, as it reads them, and its scores."""
     source = load.locate(str(model))
     tokenizer = load.load_tokenizer(source)
@@ -164,7 +182,9 @@ def labelled(examples: Sequence[Example], job: Job, config: WeakConfig) -> list[
         plain = tuple(replace(one, score=None, rank=None, label=None, steps=(), spans=()) for one in example.responses)
         if config.method.learns == "reward":
             pairs = zip(*np.nonzero(np.triu(record.preference + record.preference.T)), strict=True)
-            judged = tuple(Comparison(int(i), int(j), float(expit(values[i] - values[j])), annotator="weak") for i, j in pairs)
+            judged = tuple(
+                Comparison(int(i), int(j), float(expit(values[i] - values[j])), annotator="weak") for i, j in pairs
+            )
             made.append(replace(example, responses=plain, comparisons=judged))
         else:
             responses = tuple(replace(one, score=float(value)) for one, value in zip(plain, values, strict=True))
@@ -194,7 +214,10 @@ def judged(examples: Sequence[Example], job: Job, config: WeakConfig) -> list[di
                     right[model][place, n, n] = float((own[n] > 0.5) == (labels[n] > 0.5))
     prompts = {example.where: formats.prompt_key(example) for example in examples}
     common = [key for key in right["weak"] if all(key in one for one in right.values())]
-    return [{"record": key[0], "prompt": prompts[key[0]], **{model: right[model][key] for model in MODELS}} for key in common]
+    return [
+        {"record": key[0], "prompt": prompts[key[0]], **{model: right[model][key] for model in MODELS}}
+        for key in common
+    ]
 
 
 def compare(answers: Sequence[Mapping[str, Any]]) -> dict[str, Estimate]:
