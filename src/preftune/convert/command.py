@@ -31,7 +31,7 @@ def convert(
         str | None, typer.Option(help="Kind of training, if OLD doesn't say: sft, dpo, grpo ...", show_default=False)
     ] = None,
 ) -> None:
-    """Write a config from one of TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP. Nothing in OLD is run."""  # noqa: E501
+    """Convert a config of TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP. Nothing in OLD is run."""
     from preftune.cli.console import progress_console, say
     from preftune.convert import convert as run
     from preftune.language import spoken

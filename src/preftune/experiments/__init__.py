@@ -1,3 +1,3 @@
-"""Studies that nothing else depends on: image models, weak-to-strong generalisation, and the quickstart."""
+"""Research studies that nothing else depends on: reward over-optimisation and weak-to-strong generalisation."""
 
-import preftune.methods  # noqa: F401 - first, as it reads the methods of this package
+import preftune.methods  # noqa: F401 - imported first, because it loads the methods of this package

@@ -1,1 +1,1 @@
-"""Write a model as a GGUF file, which llama.cpp, Ollama and LM Studio run."""
+"""Export a model as GGUF (for llama.cpp, Ollama and LM Studio), as a merged checkpoint, or as a LoRA adapter."""

@@ -1,4 +1,4 @@
-"""What llama.cpp must know about a model: its name there, its shape, and which weights it stores in another way than transformers."""
+"""Model architectures supported for GGUF export: their llama.cpp names, hyperparameters and weight layouts."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class Architecture:
     name: str
     activation: str = "silu"
     pairs: bool = False
-    """It turns neighbouring dimensions of queries and keys together, where transformers turns dimension i with i + half."""
+    """RoPE is interleaved: llama.cpp rotates adjacent query and key dimensions, transformers i with i + half."""
     norms_from_zero: bool = False
-    """transformers stores the weights of norms minus one."""
+    """transformers stores the norm weights minus one."""
     windows: bool = False
-    """It knows layers that see only the last tokens. Others get a context as long as this window."""
+    """llama.cpp supports its sliding-window layers. Otherwise the context length is limited to the window."""
 
 
 _GEMMA: dict[str, Any] = {"activation": "gelu_pytorch_tanh", "norms_from_zero": True}
@@ -41,70 +41,82 @@ ARCHITECTURES: Mapping[str, Architecture] = {
 }
 """By `model_type` of transformers."""
 _YARN = {"attention_factor": None, "mscale": None, "beta_fast": 32, "beta_slow": 1, "truncate": True}
-"""How llama.cpp scales positions with YaRN."""
+"""The YaRN parameters that llama.cpp assumes."""
 
 
 def architecture(config: Any, model: str) -> Architecture:
-    """The architecture of a model with this config. Raises UserError for one that would answer otherwise in llama.cpp."""
+    """Return the GGUF architecture for a config. Raises UserError if the model would behave differently there."""
     kind = config.model_type
     if kind not in ARCHITECTURES:
         raise refusal(t("Preftune writes no GGUF file for models of type {kind}", kind), model)
-    known = ARCHITECTURES[kind]
+    spec = ARCHITECTURES[kind]
     activation = getattr(config, "hidden_activation", None) or config.hidden_act
     rope = whole_text_rope(config)
     scale = getattr(config, "query_pre_attn_scalar", None)
-    kinds = {"default", "linear", "yarn", *(["llama3"] if known.pairs else ["longrope"] if kind == "phi3" else [])}
-    if activation != known.activation:
+    rope_types = {"default", "linear", "yarn"}
+    if spec.pairs:
+        rope_types.add("llama3")
+    elif kind == "phi3":
+        rope_types.add("longrope")
+    if activation != spec.activation:
         raise refusal(t("llama.cpp has no {kind} with the activation {activation}", kind, activation), model)
-    if rope["rope_type"] not in kinds:
+    if rope["rope_type"] not in rope_types:
         raise refusal(
             t("Preftune writes no GGUF file for {kind} with positions of type {type}", kind, rope["rope_type"]), model
         )
-    if changed := [
-        name for name, usual in _YARN.items() if rope["rope_type"] == "yarn" and rope.get(name) not in (None, usual)
-    ]:
+    changed = [name for name, default in _YARN.items() if rope.get(name) not in (None, default)]
+    if rope["rope_type"] == "yarn" and changed:
         raise refusal(t("the positions of this {kind} have their own {changed}", kind, changed[0]), model)
     if scale is not None and scale != config.head_dim:
         raise refusal(t("the attention of this {kind} is scaled by {scale}", kind, scale), model)
     if kind == "gemma2" and not (config.attn_logit_softcapping and config.final_logit_softcapping):
         raise refusal("llama.cpp caps the logits of every gemma2, and this one has none capped", model)
-    if known.name != "llama" and getattr(config, "attention_bias", False):
+    if spec.name != "llama" and getattr(config, "attention_bias", False):
         raise refusal(t("llama.cpp has no {kind} with biases in its attention", kind), model)
-    return known
+    return spec
 
 
 def refusal(what: str, model: str) -> UserError:
-    """The error for a model that only llama.cpp's own converter can write."""
-    fix = "llama.cpp's own converter may: `python convert_hf_to_gguf.py FOLDER`, with the folder that `--to merged` writes."
+    """Build the error for a model that only llama.cpp's converter may be able to export."""
+    fix = (
+        "llama.cpp's own converter may: `python convert_hf_to_gguf.py FOLDER`, "
+        "with the folder that `--to merged` writes."
+    )
     return UserError(what, where=model, fix=fix)
 
 
 def whole_text_rope(config: Any) -> dict[str, Any]:
-    """The settings of the rotary positions in layers that see the whole text."""
+    """Return the RoPE parameters of the full-attention layers."""
     rope = config.rope_parameters
     return dict(rope.get("full_attention", rope))
 
 
 def describe(writer: Any, config: Any, known: Architecture) -> None:
-    """Write the model's shape to a `gguf.GGUFWriter`."""
+    """Write the model's hyperparameters to a `gguf.GGUFWriter`."""
     import gguf
 
-    heads, rope = config.num_attention_heads, whole_text_rope(config)
-    width = getattr(config, "head_dim", None) or config.hidden_size // heads
-    kinds = getattr(config, "layer_types", None) or []
-    window = getattr(config, "sliding_window", None) if not kinds or "sliding_attention" in kinds else None
+    heads = config.num_attention_heads
+    rope = whole_text_rope(config)
+    head_dim = getattr(config, "head_dim", None) or config.hidden_size // heads
+    layer_types = getattr(config, "layer_types", None) or []
+    window = None
+    if not layer_types or "sliding_attention" in layer_types:
+        window = getattr(config, "sliding_window", None)
     context = config.max_position_embeddings
-    writer.add_context_length(context if known.windows or not window else min(window, context))
+    if window and not known.windows:
+        writer.add_context_length(min(window, context))
+    else:
+        writer.add_context_length(context)
     writer.add_vocab_size(config.vocab_size)
     writer.add_embedding_length(config.hidden_size)
     writer.add_block_count(config.num_hidden_layers)
     writer.add_feed_forward_length(config.intermediate_size)
     writer.add_head_count(heads)
     writer.add_head_count_kv(config.num_key_value_heads or heads)
-    writer.add_key_length(width)
-    writer.add_value_length(width)
+    writer.add_key_length(head_dim)
+    writer.add_value_length(head_dim)
     writer.add_layer_norm_rms_eps(config.rms_norm_eps)
-    writer.add_rope_dimension_count(int(width * rope.get("partial_rotary_factor", 1.0)))
+    writer.add_rope_dimension_count(int(head_dim * rope.get("partial_rotary_factor", 1.0)))
     writer.add_rope_freq_base(rope["rope_theta"])
     if rope["rope_type"] in ("linear", "yarn", "longrope"):
         writer.add_rope_scaling_type(gguf.RopeScalingType(rope["rope_type"]))
@@ -117,32 +129,31 @@ def describe(writer: Any, config: Any, known: Architecture) -> None:
             writer.add_rope_scaling_factor(rope["factor"])
     if known.windows:
         writer.add_sliding_window(window or 0)
-        writer.add_sliding_window_pattern([kind == "sliding_attention" for kind in kinds])
-    if near := config.rope_parameters.get("sliding_attention"):
-        writer.add_rope_freq_base_swa(near["rope_theta"])
-    if limit := getattr(config, "attn_logit_softcapping", None):
-        writer.add_attn_logit_softcapping(limit)
-    if limit := getattr(config, "final_logit_softcapping", None):
-        writer.add_final_logit_softcapping(limit)
+        writer.add_sliding_window_pattern([layer_type == "sliding_attention" for layer_type in layer_types])
+    sliding_rope = config.rope_parameters.get("sliding_attention")
+    if sliding_rope:
+        writer.add_rope_freq_base_swa(sliding_rope["rope_theta"])
+    if getattr(config, "attn_logit_softcapping", None):
+        writer.add_attn_logit_softcapping(config.attn_logit_softcapping)
+    if getattr(config, "final_logit_softcapping", None):
+        writer.add_final_logit_softcapping(config.final_logit_softcapping)
 
 
 def as_stored(name: str, tensor: Tensor, config: Any, known: Architecture) -> Tensor:
-    """A weight of transformers, by its name there, as llama.cpp stores it."""
+    """Convert the transformers weight `name` to the layout that llama.cpp expects."""
     if known.norms_from_zero and name.endswith("norm.weight"):
         return tensor.float() + 1
     layer = name.rpartition(".")[0]
     if known.pairs and layer.endswith(("q_proj", "k_proj")):
-        heads = (
-            config.num_attention_heads
-            if layer.endswith("q_proj")
-            else config.num_key_value_heads or config.num_attention_heads
-        )
+        heads = config.num_attention_heads
+        if layer.endswith("k_proj"):
+            heads = config.num_key_value_heads or heads
         return tensor.unflatten(0, (heads, 2, -1)).transpose(1, 2).reshape(tensor.shape)
     return tensor
 
 
 def frequency_factors(config: Any) -> dict[str, Tensor]:
-    """What llama.cpp divides rotary frequencies by, as tensors of the file, for models that were made fit for long texts."""
+    """Return the tensors by which llama.cpp divides the RoPE frequencies of long-context (LongRoPE, Llama 3) models."""
     rope = whole_text_rope(config)
     if rope["rope_type"] == "longrope":
         return {

@@ -1,4 +1,4 @@
-"""`preftune export` and `preftune.export`: a trained model as a file or folder that others run."""
+"""The `preftune export` command and the `preftune.export` function."""
 
 from __future__ import annotations
 
@@ -25,10 +25,12 @@ def export(
 
     Raises UserError for a model without such a form.
 
-    to: gguf: one file for Ollama, LM Studio and llama.cpp. merged: a Hugging Face folder with the adapter in its weights.
-      adapter: the LoRA adapter alone.
-    facts: Folder with your documents, or one of them. They become a part of the model: it reads them before each conversation.
-    quantize: Type of the weights in a GGUF file: f16 as trained, q8_0 half the size, q4_k_m a third; or any other one of llama.cpp.
+    to: gguf: one file for Ollama, LM Studio and llama.cpp. merged: a Hugging Face folder with the adapter in its
+      weights. adapter: the LoRA adapter alone.
+    facts: Folder with your documents, or one of them. They are added to the chat template, so that they precede
+      each conversation.
+    quantize: Type of the weights in a GGUF file: f16 as trained, q8_0 half the size, q4_k_m a third; or any other
+      one of llama.cpp.
     """
     from preftune.cli.api.errors import explained
     from preftune.experiments.export.forms import write
@@ -49,11 +51,11 @@ def export_command(
     output: Annotated[Path, typer.Option(help="Folder to write to.", show_default=False)],
     **given: Any,
 ) -> None:
-    """Write a trained model as others run it: a GGUF file for Ollama and LM Studio, a plain folder, or its adapter."""
+    """Export a trained model: as a GGUF file for Ollama and LM Studio, as a merged folder, or as its adapter."""
     must_exist(model=model)
     from preftune.cli.console import say
 
-    written = export(model, output, **given)
-    say(str(written.path))
-    if written.left:
-        say(written.left)
+    exported = export(model, output, **given)
+    say(str(exported.path))
+    if exported.left:
+        say(exported.left)

@@ -1,4 +1,4 @@
-"""The Modelfile with which Ollama runs a GGUF file: its chat template in Ollama's language, and where an answer ends."""
+"""Build an Ollama Modelfile for a GGUF file: the chat template as a Go template, and the stop tokens."""
 
 from __future__ import annotations
 
@@ -15,58 +15,72 @@ _SYSTEM, _USER, _ASSISTANT = _TEXTS.items()
 
 @dataclass(frozen=True)
 class Frames:
-    """What a chat template writes around the text of each turn."""
+    """The fixed strings that a chat template puts around each turn."""
 
     opening: str
-    """At the start of a conversation without a system turn, for instance a system text of its own."""
+    """Start of a conversation that has no system turn, such as a default system prompt."""
     turns: dict[str, tuple[str, str]]
-    """Before and after the text, by role."""
+    """Prefix and suffix of a turn, by role."""
     cue: str
-    """Before the answer."""
+    """The generation prompt."""
 
     def write(self, turns: Turns) -> str:
-        """A conversation up to where the answer begins."""
-        opening = "" if turns[0][0] == "system" else self.opening
-        return opening + "".join(self.turns[role][0] + text + self.turns[role][1] for role, text in turns) + self.cue
+        """Render a conversation, up to and including the generation prompt."""
+        rendered = "" if turns[0][0] == "system" else self.opening
+        for role, text in turns:
+            prefix, suffix = self.turns[role]
+            rendered += prefix + text + suffix
+        return rendered + self.cue
 
 
 def modelfile(chat: ChatTokenizer, file: str) -> str:
-    """The Modelfile for the GGUF file of this name in the same folder.
+    """Return the Modelfile for the GGUF file named `file` in the same folder.
 
-    Ollama reads some chat templates from the GGUF file itself. That must do where a template is more than texts around turns.
+    A chat template that is more than fixed strings around turns is omitted; Ollama can read some from the GGUF file.
     """
     frames = find_frames(chat) if chat.tokenizer.chat_template else None
-    ends = [chat.tokenizer.convert_ids_to_tokens(end) for end in sorted(chat.turn_ends)]
-    lines = [
-        f"FROM ./{file}",
-        "PARAMETER repeat_penalty 1",
-    ]  # Ollama's own is 1.1, which changes even the most probable answer
-    if frames is not None and '"""' not in (template := in_go(frames)):
-        lines += [f'TEMPLATE """{template}"""']
-    return "\n".join([*lines, *(f'PARAMETER stop "{end}"' for end in ends)]) + "\n"
+    stop_tokens = [chat.tokenizer.convert_ids_to_tokens(end) for end in sorted(chat.turn_ends)]
+    # Ollama's default penalty is 1.1, which changes even greedy decoding.
+    lines = [f"FROM ./{file}", "PARAMETER repeat_penalty 1"]
+    if frames is not None:
+        template = in_go(frames)
+        if '"""' not in template:
+            lines.append(f'TEMPLATE """{template}"""')
+    lines += [f'PARAMETER stop "{token}"' for token in stop_tokens]
+    return "\n".join(lines) + "\n"
 
 
 def in_go(frames: Frames) -> str:
-    """The same in the template language of Go, which Ollama uses. Without a frame for it, a system turn begins the first question."""
-    plain = lambda text: text.replace("{{", '{{ "{{" }}')
-    joined = "" if "system" in frames.turns else "{{ if and $.System (eq $n 1) }}{{ $.System }}\n\n{{ end }}"
-    cases = [
-        f'{{{{ {"else " * (n > 0)}if eq .Role "{role}" }}}}{plain(before)}{joined * (role == "user")}{{{{ .Content }}}}{plain(after)}'
-        for n, (role, (before, after)) in enumerate(frames.turns.items())
-    ]
-    opening = f"{{{{ if not .System }}}}{plain(frames.opening)}{{{{ end }}}}" if frames.opening else ""
-    return f"{opening}{{{{ range {'$n, $_ := ' * bool(joined)}.Messages }}}}{''.join(cases)}{{{{ end }}}}{{{{ end }}}}{plain(frames.cue)}"
+    """Render the frames as a Go template. Without a system role, the system prompt starts the first user turn."""
+    inline_system = "system" not in frames.turns
+    parts = []
+    if frames.opening:
+        parts += ["{{ if not .System }}", _escape_go(frames.opening), "{{ end }}"]
+    parts.append("{{ range $n, $_ := .Messages }}" if inline_system else "{{ range .Messages }}")
+    keyword = "if"
+    for role, (prefix, suffix) in frames.turns.items():
+        parts += ["{{ " + keyword + ' eq .Role "' + role + '" }}', _escape_go(prefix)]
+        if inline_system and role == "user":
+            parts.append("{{ if and $.System (eq $n 1) }}{{ $.System }}\n\n{{ end }}")
+        parts += ["{{ .Content }}", _escape_go(suffix)]
+        keyword = "else if"
+    parts += ["{{ end }}{{ end }}", _escape_go(frames.cue)]
+    return "".join(parts)
+
+
+def _escape_go(text: str) -> str:
+    return text.replace("{{", '{{ "{{" }}')
 
 
 def find_frames(chat: ChatTokenizer) -> Frames | None:
-    """The frames of a chat template; None if they do not make what the template makes."""
+    """Infer the frames of a chat template, or return None if no frames reproduce its output."""
     bos = chat.tokenizer.bos_token or ""
     adds_bos = bool(bos) and chat.tokenizer("a").input_ids[:1] == [chat.tokenizer.bos_token_id]
 
     def write(*turns: tuple[str, str], cue: bool = True) -> str:
-        asked: list[dict[str, Any]] = [{"role": role, "content": text} for role, text in turns]
-        text = str(chat.tokenizer.apply_chat_template(asked, tokenize=False, add_generation_prompt=cue))
-        return text.removeprefix(bos) if adds_bos else text  # else there would be two
+        messages: list[dict[str, Any]] = [{"role": role, "content": text} for role, text in turns]
+        text = str(chat.tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=cue))
+        return text.removeprefix(bos) if adds_bos else text  # avoid a double BOS
 
     try:
         start, between, again, end = _split(write(_USER, _ASSISTANT, _USER))
@@ -78,18 +92,20 @@ def find_frames(chat: ChatTokenizer) -> Frames | None:
             "assistant": (between.removeprefix(after_user), after_answer),
         }
         frames = Frames(start.removesuffix(before_user), turns, end.removeprefix(after_user))
-        talks: list[tuple[tuple[str, str], ...]] = [(_USER,), (_USER, _ASSISTANT, _USER)]
+        probes: list[tuple[tuple[str, str], ...]] = [(_USER,), (_USER, _ASSISTANT, _USER)]
         if chat.template.takes_system:
             before, after, _ = _split(write(_SYSTEM, _USER))
             turns["system"] = (before, after.removesuffix(before_user))
-            talks += [(_SYSTEM, *talk) for talk in talks]
-        return frames if all(frames.write(talk) == write(*talk) for talk in talks) else None
-    except Exception:  # a template may raise anything, or write the turns in another order
+            probes += [(_SYSTEM, *probe) for probe in probes]
+        if all(frames.write(probe) == write(*probe) for probe in probes):
+            return frames
+        return None
+    except Exception:  # a template may raise anything, or reorder the turns
         return None
 
 
 def _split(text: str) -> list[str]:
-    """What stands around the texts of the turns."""
+    """Split a rendered conversation at the placeholder contents of its turns."""
     for marker in _TEXTS.values():
         text = text.replace(marker, "\0")
     return text.split("\0")

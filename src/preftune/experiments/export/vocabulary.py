@@ -1,4 +1,4 @@
-"""A tokenizer as llama.cpp reads it: its tokens with their kinds, how they are merged, and how a text is cut before that."""
+"""Convert a tokenizer to GGUF metadata: tokens and their types, BPE merges, and the pre-tokenizer."""
 
 from __future__ import annotations
 
@@ -32,111 +32,119 @@ CUTS: tuple[tuple[str, bool, tuple[str, ...]], ...] = (
         (_CASED % (f"{_SHORT}?", f"{_SHORT}?") + rf"|\p{{N}}{{1,3}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",),
     ),
 )
-"""llama.cpp's names for ways to cut a text, whether a word that is a token stays whole whatever the merges say, and the expressions."""
+"""llama.cpp's pre-tokenizers: the name, the value of `ignore_merges`, and the regular expressions."""
 PROBE = (
     "It's WE'LL I'm iPhone HTTPServer naïve cafe\u0301 Ünï 東京 слово ३४ ½ 1234567 3.14 x2y "
     "  two   spaces\t\ttabs\n\n\nlines \r\n  end?!\n /path//\n a_b (c) 'quoted' #1 ... 🙂🙂 हिन्दी  "
 )
-"""A text that each way cuts differently."""
+"""A text that each pre-tokenizer splits differently."""
 
 
 def describe(writer: Any, chat: ChatTokenizer, embeddings: int, model: str) -> None:
-    """Write the tokenizer and the chat template to a `gguf.GGUFWriter`. Raises UserError for a tokenizer that llama.cpp does not know."""
+    """Write the tokenizer and chat template to a `gguf.GGUFWriter`. Raises UserError for an unsupported tokenizer."""
     import gguf
 
-    tokenizer, kind = chat.tokenizer, gguf.TokenType
-    inner = json.loads(tokenizer.backend_tokenizer.to_str())
-    merges = [pair.split(" ") if isinstance(pair, str) else pair for pair in inner["model"].get("merges", ())]
-    if inner["model"]["type"] != "BPE":
-        raise refusal(t("Preftune writes no GGUF file with a tokenizer of type {type}", inner["model"]["type"]), model)
+    tokenizer = chat.tokenizer
+    spec = json.loads(tokenizer.backend_tokenizer.to_str())
+    bpe = spec["model"]
+    merges = [pair.split(" ") if isinstance(pair, str) else pair for pair in bpe.get("merges", ())]
+    if bpe["type"] != "BPE":
+        raise refusal(t("Preftune writes no GGUF file with a tokenizer of type {type}", bpe["type"]), model)
 
-    texts, kinds = [f"[PAD{n}]" for n in range(embeddings)], [kind.UNUSED] * embeddings
-    for text, number in inner["model"]["vocab"].items():
-        if number < embeddings:
-            byte = inner["model"]["byte_fallback"] and len(text) == 6 and text.startswith("<0x")
-            texts[number], kinds[number] = text, kind.BYTE if byte else kind.NORMAL
-    for number, token in tokenizer.added_tokens_decoder.items():
-        if number < embeddings:
-            control = token.special or number in chat.turn_ends or token.content in chat.template_tokens
-            texts[number], kinds[number] = token.content, kind.CONTROL if control else kind.USER_DEFINED
-    if "ByteLevel" in json.dumps(inner["pre_tokenizer"]):
+    tokens, token_types = _list_tokens(chat, bpe, embeddings)
+    if "ByteLevel" in json.dumps(spec["pre_tokenizer"]):
         writer.add_tokenizer_model("gpt2")
-        writer.add_tokenizer_pre(
-            _cut(tokenizer.backend_tokenizer.pre_tokenizer, inner["model"]["ignore_merges"], model)
-        )
+        writer.add_tokenizer_pre(_cut(tokenizer.backend_tokenizer.pre_tokenizer, bpe["ignore_merges"], model))
         writer.add_token_merges([" ".join(pair) for pair in merges])
-    elif inner["model"]["byte_fallback"]:
+    elif bpe["byte_fallback"]:
         writer.add_tokenizer_model("llama")
         writer.add_tokenizer_pre("default")
-        writer.add_token_scores(_scores(texts, merges))
-        texts = [
-            text.replace("▁", " ") if known == kind.USER_DEFINED else text
-            for text, known in zip(texts, kinds, strict=True)
-        ]
-        # llama.cpp writes a space before the text behind every control token, or before none. In a chat there is always one.
-        before = [tokenizer.convert_ids_to_tokens(chat.turn_end)] if chat.has_template else []
-        writer.add_add_space_prefix(tokenizer.tokenize("".join([*before, "a"])) != [*before, "a"])
+        writer.add_token_scores(_scores(tokens, merges))
+        for token_id, token_type in enumerate(token_types):
+            if token_type == gguf.TokenType.USER_DEFINED:
+                tokens[token_id] = tokens[token_id].replace("▁", " ")
+        # llama.cpp adds a space prefix after every control token or after none. Chat text always follows one.
+        prefix = [tokenizer.convert_ids_to_tokens(chat.turn_end)] if chat.has_template else []
+        writer.add_add_space_prefix(tokenizer.tokenize("".join([*prefix, "a"])) != [*prefix, "a"])
         if tokenizer.unk_token_id is not None:
-            kinds[tokenizer.unk_token_id] = kind.UNKNOWN
+            token_types[tokenizer.unk_token_id] = gguf.TokenType.UNKNOWN
     else:
         raise refusal("llama.cpp does not know this tokenizer", model)
-    writer.add_token_list(texts)
-    writer.add_token_types(kinds)
+    writer.add_token_list(tokens)
+    writer.add_token_types(token_types)
     _special(writer, chat)
 
 
+def _list_tokens(chat: ChatTokenizer, bpe: dict[str, Any], vocab_size: int) -> tuple[list[str], list[Any]]:
+    """Return the text and GGUF token type for each row of the embedding matrix. Unused rows get placeholders."""
+    from gguf import TokenType
+
+    tokens = [f"[PAD{token_id}]" for token_id in range(vocab_size)]
+    token_types = [TokenType.UNUSED] * vocab_size
+    for text, token_id in bpe["vocab"].items():
+        if token_id < vocab_size:
+            is_byte = bpe["byte_fallback"] and len(text) == 6 and text.startswith("<0x")
+            tokens[token_id] = text
+            token_types[token_id] = TokenType.BYTE if is_byte else TokenType.NORMAL
+    for token_id, token in chat.tokenizer.added_tokens_decoder.items():
+        if token_id < vocab_size:
+            is_control = token.special or token_id in chat.turn_ends or token.content in chat.template_tokens
+            tokens[token_id] = token.content
+            token_types[token_id] = TokenType.CONTROL if is_control else TokenType.USER_DEFINED
+    return tokens, token_types
+
+
 def name_for(chat: ChatTokenizer, model: str) -> str:
-    """The model's name in the file. Where it has "phi-3" in it, llama.cpp leaves out white space behind control tokens, as Phi-3 does."""
+    """Return the model name to store. If it contains "phi-3", llama.cpp strips whitespace after control tokens."""
     name = re.sub("phi-?3", "phi 3", model, flags=re.IGNORECASE)
-    tokens = {token.content: token.rstrip for token in chat.tokenizer.added_tokens_decoder.values()}
-    question = [{"role": "user", "content": "a"}]
-    asked = (
-        chat.tokenizer.apply_chat_template(question, tokenize=False, add_generation_prompt=True)
-        if chat.has_template
-        else ""
-    )
-    if not any(strips and re.search(re.escape(token) + r"\s", asked) for token, strips in tokens.items()):
+    rstrip_by_token = {token.content: token.rstrip for token in chat.tokenizer.added_tokens_decoder.values()}
+    prompt = ""
+    if chat.has_template:
+        messages = [{"role": "user", "content": "a"}]
+        prompt = chat.tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
+    if not any(strips and re.search(re.escape(token) + r"\s", prompt) for token, strips in rstrip_by_token.items()):
         return name
-    if not tokens.keys() >= {"<unk>", "<s>", "</s>", "<|endoftext|>"}:  # llama.cpp looks for them
+    if not rstrip_by_token.keys() >= {"<unk>", "<s>", "</s>", "<|endoftext|>"}:  # llama.cpp requires these for Phi-3
         raise refusal("this tokenizer leaves out white space behind control tokens", model)
     return f"{name} (phi-3 tokenizer)"
 
 
-def _cut(own: PreTokenizer, whole_words: bool, model: str) -> str:
-    """llama.cpp's name for the way in which a tokenizer cuts texts."""
-    wanted = own.pre_tokenize_str(PROBE)
-    for name, whole, expressions in CUTS:
+def _cut(pre_tokenizer: PreTokenizer, ignore_merges: bool, model: str) -> str:
+    """Return the name of llama.cpp's pre-tokenizer that splits the probe text in the same way."""
+    expected = pre_tokenizer.pre_tokenize_str(PROBE)
+    for name, ignores_merges, expressions in CUTS:
         steps = [Split(Regex(expression), "isolated") for expression in expressions]
-        way = Sequence([*steps, ByteLevel(add_prefix_space=False, use_regex=False)])
-        if whole == whole_words and way.pre_tokenize_str(PROBE) == wanted:
+        candidate = Sequence([*steps, ByteLevel(add_prefix_space=False, use_regex=False)])
+        if ignores_merges == ignore_merges and candidate.pre_tokenize_str(PROBE) == expected:
             return name
     raise refusal("this tokenizer cuts texts in a way for which Preftune has no name of llama.cpp", model)
 
 
-def _scores(texts: list[str], merges: list[list[str]]) -> list[float]:
-    """A score for each token: llama.cpp joins the pair whose token has the highest one, so the order of the merges becomes theirs."""
-    order: dict[str, int] = {}
+def _scores(tokens: list[str], merges: list[list[str]]) -> list[float]:
+    """Score each token by its negated merge rank, because llama.cpp merges the highest-scoring pair first."""
+    ranks: dict[str, int] = {}
     for pair in merges:
-        order.setdefault("".join(pair), len(order))
-    return [-float(order.get(text, len(order))) for text in texts]
+        ranks.setdefault("".join(pair), len(ranks))
+    return [-float(ranks.get(token, len(ranks))) for token in tokens]
 
 
 def _special(writer: Any, chat: ChatTokenizer) -> None:
-    """The tokens with a meaning, and the chat template. Every token that ends a turn ends one there too."""
+    """Write the special tokens and the chat template, so that the same tokens end a turn in llama.cpp."""
     tokenizer = chat.tokenizer
     eos = chat.turn_end if tokenizer.eos_token_id is None else tokenizer.eos_token_id
     writer.add_eos_token_id(eos)
     writer.add_eot_token_id(chat.turn_end)
-    for number, add in (
+    for token_id, add in (
         (tokenizer.bos_token_id, writer.add_bos_token_id),
         (tokenizer.unk_token_id, writer.add_unk_token_id),
         (tokenizer.pad_token_id, writer.add_pad_token_id),
     ):
-        if number is not None:
-            add(number)
+        if token_id is not None:
+            add(token_id)
     writer.add_add_bos_token(
         tokenizer.bos_token_id is not None and tokenizer("a").input_ids[:1] == [tokenizer.bos_token_id]
     )
     writer.add_add_eos_token(False)
-    if template := tokenizer.chat_template:
+    template = tokenizer.chat_template
+    if template:
         writer.add_chat_template(template["default"] if isinstance(template, dict) else template)

@@ -1,4 +1,4 @@
-"""A model folder as one GGUF file, written tensor by tensor: a large model needs no more memory than its largest tensor."""
+"""Convert a Hugging Face folder to one GGUF file, tensor by tensor, so memory use is that of the largest tensor."""
 
 from __future__ import annotations
 
@@ -23,49 +23,50 @@ from preftune.runs.packages import import_package
 from preftune.runs.progress import meter
 
 TYPES = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0")
-"""Types of weights that are written here; llama.cpp makes others from f16."""
+"""Quantization types that are written directly; llama.cpp produces the others from f16."""
 SMALL = TYPES[4:]
-"""Types with which the words, read and written, keep 8 bits."""
+"""Low-bit types, with which the input embeddings and the LM head are kept at 8 bits."""
 
 
 _PART = "language_model."
-"""In the names of the weights that a model for text and images has for text."""
+"""Substring in the names of a vision-language model's text weights."""
 
 
 def write_gguf(folder: Path, tokenizer: ChatTokenizer, file: Path, kind: str, name: str, console: Console) -> None:
-    """Write the model in `folder` (config.json and safetensors) to `file`, completely or not at all. `kind` is one of `TYPES`.
+    """Convert the model in `folder` (config.json and safetensors) to `file`, atomically. `kind` is in `NATIVE_TYPES`.
 
-    Raises UserError for a model that llama.cpp would read otherwise, before anything is written.
+    Raises UserError, before anything is written, if the model would behave differently in llama.cpp.
     """
     gguf = import_package("gguf", extra="gguf")
     config = read_config(ModelSource(name, str(folder))).get_text_config()
-    known = architecture(config, name)
-    arch = next(number for number, text in gguf.MODEL_ARCH_NAMES.items() if text == known.name)
-    names = gguf.get_tensor_name_map(arch, config.num_hidden_layers)
-    places = _text_part(_tensors(folder))
+    spec = architecture(config, name)
+    arch_id = next(number for number, text in gguf.MODEL_ARCH_NAMES.items() if text == spec.name)
+    name_map = gguf.get_tensor_name_map(arch_id, config.num_hidden_layers)
+    locations = _text_part(_tensors(folder))
     if config.tie_word_embeddings:
-        places.pop("lm_head.weight", None)
-    embeddings = next(key for key in places if key.endswith("embed_tokens.weight"))
+        locations.pop("lm_head.weight", None)
+    embeddings = next(key for key in locations if key.endswith("embed_tokens.weight"))
 
-    writer = gguf.GGUFWriter(None, known.name)
+    writer = gguf.GGUFWriter(None, spec.name)
     writer.add_type("model")
     writer.add_name(vocabulary.name_for(tokenizer, name))
     writer.add_file_type(gguf.LlamaFileType["ALL_F32" if kind == "f32" else f"MOSTLY_{kind.upper()}"])
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
-    describe(writer, config, known)
-    vocabulary.describe(writer, tokenizer, _shape(places[embeddings])[0], name)
+    describe(writer, config, spec)
+    vocabulary.describe(writer, tokenizer, _shape(locations[embeddings])[0], name)
 
-    stored: dict[str, tuple[str, Any]] = {}
-    for key, place in places.items():
-        new = names.get_name(key, try_suffixes=(".weight", ".bias"))
-        if new is None:
-            raise refusal(t("llama.cpp's {name} has no {key}", known.name, key), name)
-        shape = _shape(place)
-        stored[new] = (key, _type(gguf, new, shape, kind))
-        writer.add_tensor_info(new, shape, np.dtype(np.float32), _bytes(gguf, shape, stored[new][1]), stored[new][1])
+    planned: dict[str, tuple[str, Any]] = {}
+    for key, location in locations.items():
+        gguf_name = name_map.get_name(key, try_suffixes=(".weight", ".bias"))
+        if gguf_name is None:
+            raise refusal(t("llama.cpp's {name} has no {key}", spec.name, key), name)
+        shape = _shape(location)
+        quant_type = _type(gguf, gguf_name, shape, kind)
+        planned[gguf_name] = (key, quant_type)
+        writer.add_tensor_info(gguf_name, shape, np.dtype(np.float32), _bytes(gguf, shape, quant_type), quant_type)
     factors = frequency_factors(config)
-    for new, tensor in factors.items():
-        writer.add_tensor(new, tensor.numpy())
+    for gguf_name, tensor in factors.items():
+        writer.add_tensor(gguf_name, tensor.numpy())
 
     file.parent.mkdir(parents=True, exist_ok=True)
     temporary = file.with_name(f".tmp-{file.name}")
@@ -73,14 +74,14 @@ def write_gguf(folder: Path, tokenizer: ChatTokenizer, file: Path, kind: str, na
         writer.write_header_to_file(temporary)
         writer.write_kv_data_to_file()
         writer.write_ti_data_to_file()
-        with meter(console, "tensors", len(stored)) as shown:
-            for done, (key, wanted) in enumerate(stored.values(), 1):
-                file_of_key, own = places[key]
-                with safe_open(file_of_key, framework="pt") as tensors:
+        with meter(console, "tensors", len(planned)) as progress:
+            for done, (key, quant_type) in enumerate(planned.values(), 1):
+                shard, source_name = locations[key]
+                with safe_open(shard, framework="pt") as tensors:
                     writer.write_tensor_data(
-                        _packed(gguf, as_stored(key, tensors.get_tensor(own), config, known), wanted)
+                        _packed(gguf, as_stored(key, tensors.get_tensor(source_name), config, spec), quant_type)
                     )
-                shown.at(done)
+                progress.at(done)
         for tensor in factors.values():
             writer.write_tensor_data(tensor.numpy())
         writer.close()
@@ -92,34 +93,35 @@ def write_gguf(folder: Path, tokenizer: ChatTokenizer, file: Path, kind: str, na
 
 
 def _text_part(tensors: dict[Path, list[str]]) -> dict[str, tuple[Path, str]]:
-    """File and name of each weight, by the name that it has in a model for text alone. Parts that read images are left out."""
-    places = {name: (file, name) for file, names in tensors.items() for name in names}
-    if not any(_PART in name for name in places):
-        return places
-    inner = {
-        name.partition(_PART)[2] or name: place
-        for name, place in places.items()
-        if _PART in name or name == "lm_head.weight"
-    }
-    return {
-        name if name.startswith(("model.", "lm_head.")) else f"model.{name}": place for name, place in inner.items()
-    }
+    """Map each weight's name in a text-only model to its file and stored name. Vision weights are dropped."""
+    locations = {name: (file, name) for file, names in tensors.items() for name in names}
+    if not any(_PART in name for name in locations):
+        return locations
+    text_locations = {}
+    for name, location in locations.items():
+        if _PART in name or name == "lm_head.weight":
+            text_name = name.partition(_PART)[2] or name
+            if not text_name.startswith(("model.", "lm_head.")):
+                text_name = f"model.{text_name}"
+            text_locations[text_name] = location
+    return text_locations
 
 
-def _shape(place: tuple[Path, str]) -> list[int]:
-    file, name = place
+def _shape(location: tuple[Path, str]) -> list[int]:
+    file, name = location
     with safe_open(file, framework="pt") as tensors:
         shape: list[int] = tensors.get_slice(name).get_shape()
     return shape
 
 
 def _tensors(folder: Path) -> dict[Path, list[str]]:
-    """The names of the weights in each file. Some old models have their rotary frequencies there, which follow from the config."""
+    """List the weight names in each shard, without the RoPE frequencies that some old checkpoints store."""
     index = folder / "model.safetensors.index.json"
-    files = (
-        sorted({*json.loads(index.read_text())["weight_map"].values()}) if index.is_file() else ["model.safetensors"]
-    )
-    if missing := [file for file in files if not (folder / file).is_file()]:
+    files = ["model.safetensors"]
+    if index.is_file():
+        files = sorted({*json.loads(index.read_text())["weight_map"].values()})
+    missing = [file for file in files if not (folder / file).is_file()]
+    if missing:
         raise UserError(t("the model has no {missing}", missing[0]), where=str(folder))
     names: dict[Path, list[str]] = {}
     for file in files:
@@ -129,21 +131,22 @@ def _tensors(folder: Path) -> dict[Path, list[str]]:
 
 
 def _type(gguf: Any, name: str, shape: list[int], kind: str) -> Any:
-    """How a tensor is stored: vectors in fp32, and rows that do not divide into blocks in fp16."""
+    """Choose a tensor's storage type. Vectors use fp32, and rows that do not fill whole blocks use fp16."""
     types = gguf.GGMLQuantizationType
     if len(shape) == 1:
         return types.F32
     if kind in SMALL and name in ("token_embd.weight", "output.weight"):
         kind = "q8_0"
-    wanted = types[kind.upper()]
-    return wanted if shape[-1] % gguf.GGML_QUANT_SIZES[wanted][0] == 0 else types.F16
+    quant_type = types[kind.upper()]
+    block_size = gguf.GGML_QUANT_SIZES[quant_type][0]
+    return quant_type if shape[-1] % block_size == 0 else types.F16
 
 
-def _bytes(gguf: Any, shape: list[int], wanted: Any) -> int:
-    block, size = gguf.GGML_QUANT_SIZES[wanted]
-    return int(np.prod(shape)) // block * size
+def _bytes(gguf: Any, shape: list[int], quant_type: Any) -> int:
+    block_size, bytes_per_block = gguf.GGML_QUANT_SIZES[quant_type]
+    return int(np.prod(shape)) // block_size * bytes_per_block
 
 
-def _packed(gguf: Any, tensor: Tensor, wanted: Any) -> Any:
-    """The tensor in the type `wanted`, as the bytes of the file."""
-    return gguf.quants.quantize(tensor.to(torch.float32).contiguous().numpy(), wanted)
+def _packed(gguf: Any, tensor: Tensor, quant_type: Any) -> Any:
+    """Quantize a tensor to the bytes that are stored in the file."""
+    return gguf.quants.quantize(tensor.to(torch.float32).contiguous().numpy(), quant_type)

@@ -1,1 +1,1 @@
-"""Preference training of image models with diffusers: pairs of images, any text-to-image pipeline, the same loop as for text."""
+"""Diffusion-DPO and fine-tuning for text-to-image pipelines of diffusers, using the same training loop as for text."""

@@ -1,6 +1,6 @@
-"""What trains of a pipeline, all weights of its denoiser or LoRA adapters; one optimizer step; and how the result is written.
+"""Training of a diffusion denoiser, fully or with LoRA: setup, the optimizer step, and saving the pipeline.
 
-In a step noise is added to images, the denoiser predicts it, and the method's loss compares the errors.
+Each step adds noise to the images, lets the denoiser predict it, and passes the errors to the method's loss.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from preftune.training.sharding import is_sharded
 
 
 def make_trainable(images: ImageModel, config: ImageConfig, compares: bool) -> Any:
-    """Let the denoiser train, and return the frozen reference: another model, or a copy of this one.
+    """Make the denoiser trainable, and return the frozen reference model: another model, or a copy of this one.
 
-    None if the loss compares with none, or if the denoiser without its adapters is the reference.
+    Returns None if the loss needs no reference, or if the denoiser with its adapters disabled is the reference.
     """
     denoiser = images.denoiser
     reference: Any = None
@@ -57,12 +57,16 @@ def make_trainable(images: ImageModel, config: ImageConfig, compares: bool) -> A
 
 
 def _add_adapters(denoiser: Any, config: LoraConfig, compute: torch.dtype) -> None:
-    """LoRA adapters in single precision on frozen weights in the run's precision."""
+    """Add fp32 LoRA adapters, and cast the frozen weights to the compute dtype."""
     from peft import LoraConfig as Adapters
 
     linear = [name for name, module in denoiser.named_modules() if isinstance(module, nn.Linear)]
-    targets = [name for name in linear if "block" in name] if config.targets == "all-linear" else list(config.targets)
-    if not any(name == target or name.endswith(f".{target}") for name in linear for target in targets):
+    if config.targets == "all-linear":
+        targets = [name for name in linear if "block" in name]
+    else:
+        targets = list(config.targets)
+    suffixes = tuple(f".{target}" for target in targets)
+    if not any(name in targets or name.endswith(suffixes) for name in linear):
         names = sorted({name.rpartition(".")[2] for name in linear})
         raise UserError(
             t("no layer matches {targets}", ", ".join(targets)),
@@ -83,7 +87,7 @@ def _add_adapters(denoiser: Any, config: LoraConfig, compute: torch.dtype) -> No
 
 
 def save_pipeline(images: ImageModel, path: Path) -> None:
-    """Write the pipeline as a diffusers folder, completely or not at all; adapters are merged, and also written to `adapter/`."""
+    """Save the pipeline atomically as a diffusers folder. Adapters are merged, and also saved to `adapter/`."""
     temporary = path.with_name(f".tmp-{path.name}")
     shutil.rmtree(temporary, ignore_errors=True)
     with explained("writing the final model", path):
@@ -92,34 +96,37 @@ def save_pipeline(images: ImageModel, path: Path) -> None:
             _merge(images, temporary / "adapter")
         images.pipeline.save_pretrained(temporary, safe_serialization=True)
         for written in temporary.rglob("*"):
-            sync_directory(written) if written.is_dir() else sync_file(written)
+            if written.is_dir():
+                sync_directory(written)
+            else:
+                sync_file(written)
         shutil.rmtree(path, ignore_errors=True)
         os.rename(temporary, path)
         sync_directory(path.parent)
 
 
 def _merge(images: ImageModel, folder: Path) -> None:
-    """Write the adapters for `load_lora_weights`, then fold them into the weights."""
+    """Save the adapters for `load_lora_weights`, then merge them into the weights."""
     from peft import get_peft_model_state_dict
 
-    denoiser, pipeline = images.denoiser, images.pipeline
+    denoiser = images.denoiser
+    pipeline = images.pipeline
     if hasattr(pipeline, "save_lora_weights"):
         adapters = {f"{images.part}_lora_layers": get_peft_model_state_dict(denoiser)}
-        settings = {
-            f"{images.part}_lora_adapter_metadata": denoiser.peft_config["default"].to_dict()
-        }  # without it alpha is lost
-        pipeline.save_lora_weights(folder, **adapters, **settings)
+        # Without the metadata, alpha would be lost.
+        metadata = {f"{images.part}_lora_adapter_metadata": denoiser.peft_config["default"].to_dict()}
+        pipeline.save_lora_weights(folder, **adapters, **metadata)
     denoiser.fuse_lora()
     denoiser.unload_lora()
 
 
 EVALUATION = 2**32
-"""Stands for the step in the random numbers of evaluations, which are the same each time."""
+"""Step number that seeds the noise of evaluations, so that it is the same every time."""
 
 
 @dataclass(frozen=True)
 class NoiseDraw:
-    """The random choices for one row of a step. They depend on seed, step and place alone, so that a resumed run makes the same."""
+    """The random choices for one row. They depend only on seed, step and row index, so resuming reproduces them."""
 
     level: int
     without_prompt: bool
@@ -127,11 +134,12 @@ class NoiseDraw:
 
     @staticmethod
     def of(seed: int, step: int, place: int, levels: int, empty_prompts: float) -> NoiseDraw:
-        """The choices for the row at `place` of step `step`."""
-        random = np.random.default_rng([seed, step, place])
-        return NoiseDraw(
-            int(random.integers(levels)), bool(random.random() < empty_prompts), int(random.integers(2**63))
-        )
+        """Sample the choices for row `place` of step `step`."""
+        rng = np.random.default_rng([seed, step, place])
+        level = int(rng.integers(levels))
+        without_prompt = bool(rng.random() < empty_prompts)
+        noise_seed = int(rng.integers(2**63))
+        return NoiseDraw(level, without_prompt, noise_seed)
 
 
 class ImageLearner(Stepper):
@@ -140,52 +148,63 @@ class ImageLearner(Stepper):
     counts = "images"
 
     def __init__(self, config: ImageConfig, images: ImageModel, world: Any, reference: Any, *, compares: bool) -> None:
-        """`compares` says whether the loss needs a reference; `reference` is None if that is the denoiser without its adapters."""
-        self.images, self.config, self.frozen, self.compares = images, config, reference, compares
-        self.options, self.model, self.world, self.clip_norm = config.method, images.denoiser, world, config.clip_norm
-        self.parameters = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
+        """`compares` is True if the loss needs a reference. A `reference` of None means disabling the adapters."""
+        self.images = images
+        self.config = config
+        self.frozen = reference
+        self.compares = compares
+        self.options = config.method
+        self.model = images.denoiser
+        self.world = world
+        self.clip_norm = config.clip_norm
+        self.parameters = {name: weight for name, weight in self.model.named_parameters() if weight.requires_grad}
         self.sharded = is_sharded(self.model)
 
     def losses(
         self, records: Sequence[Any], index: int, should_stop: Callable[[], bool]
     ) -> Iterator[tuple[Tensor, Metrics]]:
-        """Loss and metrics of each micro-batch; their sums are those of the whole step."""
-        size, world = self.config.pairs_per_microbatch, self.world
+        """Yield the loss and metrics of each micro-batch. They sum to those of the whole step."""
+        size = self.config.pairs_per_microbatch
         draws = [
-            NoiseDraw.of(self.config.seed, index, n, len(self.images.levels.time), self.options.empty_prompts)
-            for n in range(len(records))
+            NoiseDraw.of(self.config.seed, index, row, len(self.images.levels.time), self.options.empty_prompts)
+            for row in range(len(records))
         ]
-        for start in list(range(0, len(records), size))[world.rank :: world.size]:
+        for start in range(0, len(records), size)[self.world.rank :: self.world.size]:
             if should_stop():
                 raise Interrupted
             losses, metrics = self.options.loss(self.errors(records[start : start + size], draws[start : start + size]))
             yield losses.sum() / len(records), metrics
 
     def errors(self, pairs: Sequence[Pair], draws: Sequence[NoiseDraw]) -> Errors:
-        """[B, N] errors of the model and of the reference for B rows with N images each."""
-        images, columns = self.images, len(self.options.images)
+        """Compute the [B, N] denoising errors of the model and the reference, for B rows with N images each."""
+        images = self.images
+        columns = len(self.options.images)
         clean = images.encode(pixels([file for pair in pairs for file in pair.files], images.resolution))
         noises = [torch.randn(clean.shape[1:], generator=torch.Generator().manual_seed(draw.noise)) for draw in draws]
         noise = torch.stack(noises).repeat_interleave(columns, 0).to(clean.device)
         level = torch.tensor([draw.level for draw in draws]).repeat_interleave(columns)
-        prompts = [
-            "" if draw.without_prompt else pair.prompt
-            for pair, draw in zip(pairs, draws, strict=True)
-            for _ in range(columns)
-        ]
+        prompts = []
+        for pair, draw in zip(pairs, draws, strict=True):
+            prompt = "" if draw.without_prompt else pair.prompt
+            prompts += [prompt] * columns
         conditions = images.conditions(prompts)
-        grid = lambda denoiser: images.errors(denoiser, clean, noise, level, conditions).view(-1, columns)
+
+        def compute_errors(denoiser: Any) -> Tensor:
+            return images.errors(denoiser, clean, noise, level, conditions).view(-1, columns)
+
         shares = torch.tensor([pair.share for pair in pairs], device=clean.device)
-        return Errors(grid(self.model), self._under_reference(grid) if self.compares else None, shares)
+        policy_errors = compute_errors(self.model)
+        reference_errors = self._run_reference(compute_errors) if self.compares else None
+        return Errors(policy_errors, reference_errors, shares)
 
     @torch.no_grad()
-    def _under_reference(self, grid: Callable[[Any], Tensor]) -> Tensor:
+    def _run_reference(self, compute_errors: Callable[[Any], Tensor]) -> Tensor:
         if self.frozen is not None:
-            return grid(self.frozen)
+            return compute_errors(self.frozen)
         denoiser = self.images.denoiser
         denoiser.disable_adapters()
         try:
-            return grid(denoiser)
+            return compute_errors(denoiser)
         finally:
             denoiser.enable_adapters()
 
@@ -196,7 +215,7 @@ class ImageLearner(Stepper):
         on_batch: Callable[[int], None] = lambda done: None,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> dict[str, float]:
-        """Loss and metrics over held-out rows, each time with the same noise."""
+        """Compute the loss and metrics on held-out rows, with the same noise every time."""
         self.model.eval()
         sums = Sums()
         for done, (loss, metrics) in enumerate(self.losses(records, EVALUATION, should_stop), 1):

@@ -1,4 +1,4 @@
-"""Methods that train image models on pairs of images."""
+"""Configs and losses of the methods for diffusion models: Diffusion-DPO and supervised fine-tuning."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from preftune.methods.record_loss import always
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from preftune.losses.metrics import Metrics
+    from preftune.losses.metrics import Metrics, Ratio
 
 
 class ImageData(DataConfig):
@@ -30,13 +30,16 @@ class ImageData(DataConfig):
 class SamplesConfig(Section):
     """Images from before and after the training, from the same noise, for the report."""
 
-    count: int = Field(4, ge=0, description="Prompts to draw, from the held-out rows if there are any; 0 = none.")
+    count: int = Field(4, ge=0, description="Prompts to generate images for, from the held-out rows if any; 0 = none.")
     steps: Positive = Field(30, description="Denoising steps.")
     guidance: float | None = Field(None, ge=0, description="Guidance scale; null = the default of the pipeline.")
     scorer: Text | None = Field(
         None,
-        description="Function that scores an image, so that the report counts wins, ties and losses: file.py:function or module:function. "
-        "It takes the prompt and a PIL image and returns a number; higher is better.",
+        description=(
+            "Function that scores an image, so that the report counts wins, ties and losses: "
+            "file.py:function or module:function. It takes the prompt and a PIL image and returns a number; "
+            "higher is better."
+        ),
     )
     tie: float = Field(0.0, ge=0, description="Scores that differ by this much or less are a tie.")
 
@@ -67,11 +70,17 @@ class ImageConfig(RunConfig):
     eval_data: ImageData | None = Field(None, description="Held-out rows for evaluations.")
     resolution: Positive | None = Field(
         None,
-        description="Images are scaled and cut to a square with this side, in pixels; null = the size that the model was made for.",
+        description=(
+            "Images are scaled and cut to a square with this side, in pixels; "
+            "null = the size that the model was made for."
+        ),
     )
     pairs_per_microbatch: Positive = Field(
         1,
-        description="Rows that go through the model at once. Raise it for speed, lower it if memory runs out; the result stays the same.",
+        description=(
+            "Rows that go through the model at once. Raise it for speed, lower it if memory runs out; "
+            "the result stays the same."
+        ),
     )
     samples: SamplesConfig = Field(SamplesConfig.model_validate({}), description="Images for the report.")
 
@@ -87,33 +96,35 @@ class ImageConfig(RunConfig):
 
     @property
     def less_memory(self) -> str:
-        """What to change when memory runs out."""
+        """Advice for an out-of-memory error."""
         less = t("Run the same command again with pairs_per_microbatch below {pairs}.", self.pairs_per_microbatch)
         return less + t(" If it is 1, start a new run with gradient_checkpointing=true, lora={} or a lower resolution.")
 
 
 @dataclass(frozen=True)
 class Errors:
-    """How well the models predict the noise of a micro-batch: [B, N] errors, one column for each of the method's `images`."""
+    """The [B, N] denoising errors of a micro-batch, with one column for each of the method's `images`."""
 
     policy: Tensor
     reference: Tensor | None = None
     shares: Tensor | None = None
-    """[B] shares of the votes that are for the first image; None where all are."""
+    """[B] fraction of the votes for the first image; None if it has all of them."""
 
 
 class ImageOptions(Section):
-    """Settings of all methods for image models. Their class says which images a method needs, and has its loss."""
+    """Settings of all methods for image models. A subclass names the image columns that it needs and defines a loss."""
 
     images: ClassVar[tuple[str, ...]] = ("chosen",)
     """The columns with image files."""
     empty_prompts: Share = Field(
         0.1,
-        description="share of the rows that are trained without their prompt, so that classifier-free guidance keeps working",
+        description=(
+            "share of the rows that are trained without their prompt, so that classifier-free guidance keeps working"
+        ),
     )
 
     def loss(self, errors: Errors) -> tuple[Tensor, Metrics]:
-        """[B] losses, and metrics."""
+        """Return the [B] losses and the metrics."""
         return errors.policy[:, 0], {}
 
 
@@ -128,11 +139,15 @@ class DiffusionDPOOptions(ImageOptions):
     )
 
     def loss(self, errors: Errors) -> tuple[Tensor, Metrics]:
-        """[B] losses, and metrics."""
+        """Return the [B] losses and the metrics."""
         assert errors.reference is not None
-        (chosen, rejected), (reference_chosen, reference_rejected) = errors.policy.unbind(1), errors.reference.unbind(1)
+        chosen, rejected = errors.policy.unbind(1)
+        reference_chosen, reference_rejected = errors.reference.unbind(1)
         margin = losses.diffusion.dpo_margin(chosen, rejected, reference_chosen, reference_rejected, self.beta)
-        mean = lambda values: losses.metrics.mean_over(values, values.new_ones(len(values)))
+
+        def mean(values: Tensor) -> Ratio:
+            return losses.metrics.mean_over(values, values.new_ones(len(values)))
+
         metrics = {
             "accuracy": mean((margin > 0).to(margin.dtype) + 0.5 * (margin == 0)),
             "margin": mean(margin),
@@ -147,7 +162,7 @@ class DiffusionDPOOptions(ImageOptions):
 
 
 image_method = partial(Method, prepare="preftune.experiments.images.prepare:ImageRun", config_base=ImageConfig)
-"""Makes a method whose `options` are `ImageOptions`."""
+"""Builds a `Method` whose `options` are `ImageOptions`."""
 
 ROWS = (
     image_method(
@@ -155,8 +170,11 @@ ROWS = (
         title="Diffusion-DPO",
         paper="2311.12908",
         summary="trains an image model on pairs of images, of which people preferred one",
-        when="Use it when you have pairs of images for the same prompt. If `error_chosen_change` rises far above 0, the images get worse: "
-        "raise `beta`, lower `lr` or stop earlier.",
+        when=(
+            "Use it when you have pairs of images for the same prompt. "
+            "If `error_chosen_change` rises far above 0, the images get worse: "
+            "raise `beta`, lower `lr` or stop earlier."
+        ),
         needs="a prompt, a `chosen` and a `rejected` image file",
         options=DiffusionDPOOptions,
         reference=always,
@@ -167,7 +185,10 @@ ROWS = (
         title="Fine-tuning of image models",
         paper="2112.10752",
         summary="trains an image model on good images",
-        when="Use it for a new style or subject, or as the baseline of Diffusion-DPO: it trains on the preferred images alone.",
+        when=(
+            "Use it for a new style or subject, or as the baseline of Diffusion-DPO: "
+            "it trains on the preferred images alone."
+        ),
         needs="a prompt and a `chosen` image file",
         options=ImageOptions,
         aliases=("text_to_image", "image_sft"),

@@ -1,4 +1,4 @@
-"""Tables with a prompt and image files in each row. Every file is opened before the run starts."""
+"""Image preference datasets: rows with a prompt and image files. Every file is validated before the run starts."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ class Pair:
     prompt: str
     files: tuple[Path, ...]
     share: float = 1.0
-    """Of the votes that are for the first image."""
+    """Fraction of the votes for the first image."""
 
     @property
     def tokens(self) -> int:
-        """What the log counts: its images."""
+        """Number of images, which the log counts in place of tokens."""
         return len(self.files)
 
 
@@ -56,21 +56,22 @@ class Table:
     pairs: list[Pair]
     hashes: dict[str, str]
     judgements: dict[str, str] = field(default_factory=dict)
-    """Those of people behind the rows, by feedback project."""
+    """The human annotations behind the rows, by feedback project."""
 
 
 def read_tables(config: ImageConfig, columns: Sequence[str], resolution: int) -> tuple[Table, Table | None]:
-    """The rows to train on, and held-out rows if the config asks for some: from `eval_data`, or with prompts of `data` held out.
+    """Read the training rows and, if configured, held-out rows: from `eval_data`, or split from `data` by prompt.
 
-    Raises UserError with file and line for a row without a prompt or image file, and for an image that is broken or too small.
+    Raises UserError, with file and line, if a row lacks a prompt or image file, or an image is broken or too small.
     """
-    train, held_out = read_table(config.data, columns, resolution), None
+    train = read_table(config.data, columns, resolution)
+    held_out = None
     if config.eval_data is not None:
         held_out = read_table(config.eval_data, columns, resolution)
     elif config.eval_fraction:
-        out = _held_out({pair.prompt for pair in train.pairs}, config)
-        held_out = Table([pair for pair in train.pairs if pair.prompt in out], {})
-        train = replace(train, pairs=[pair for pair in train.pairs if pair.prompt not in out])
+        eval_prompts = _held_out({pair.prompt for pair in train.pairs}, config)
+        held_out = Table([pair for pair in train.pairs if pair.prompt in eval_prompts], {})
+        train = replace(train, pairs=[pair for pair in train.pairs if pair.prompt not in eval_prompts])
         if not train.pairs:
             raise UserError(
                 "no row is left to train on: all have the same prompt",
@@ -83,34 +84,35 @@ def read_tables(config: ImageConfig, columns: Sequence[str], resolution: int) ->
 
 
 def _held_out(prompts: Set[str], config: ImageConfig) -> set[str]:
-    """The prompts that a run holds out."""
-    if (seed := seed_of(None if config.restart else read_manifest(Path(config.output)))) is None:
-        return {
-            str(example.prompt)
-            for example in split([Example(prompt, ()) for prompt in prompts], config.eval_fraction)[1]
-        }
+    """Return the prompts that the run holds out for evaluation."""
+    manifest = None if config.restart else read_manifest(Path(config.output))
+    seed = seed_of(manifest)
+    if seed is None:
+        _, held_out = split([Example(prompt, ()) for prompt in prompts], config.eval_fraction)
+        return {str(example.prompt) for example in held_out}
     order = np.random.default_rng(seed).permutation(len(prompts))
-    return {sorted(prompts)[i] for i in order[: max(1, round(len(prompts) * config.eval_fraction))]}
+    count = max(1, round(len(prompts) * config.eval_fraction))
+    sorted_prompts = sorted(prompts)
+    return {sorted_prompts[index] for index in order[:count]}
 
 
 def read_table(config: ImageData, columns: Sequence[str], resolution: int) -> Table:
-    """All rows of a data section; relative names of images are looked up beside the table."""
+    """Read and validate all rows of a data section. Relative image paths are resolved against the table's folder."""
     files = sources(list(config.path))
-    judged = list[Example]()
-    pairs = [pair for file in files for pair in _rows(file, config, columns, judged)][: config.limit]
+    annotated = list[Example]()
+    pairs = [pair for file in files for pair in _rows(file, config, columns, annotated)][: config.limit]
     if not pairs:
-        raise UserError(
-            "no image was preferred over another" if judged else "there are no rows", where=", ".join(config.path)
-        )
+        what = "no image was preferred over another" if annotated else "there are no rows"
+        raise UserError(what, where=", ".join(config.path))
     digest = hashlib.sha256(sha256(files).encode())
-    with ThreadPoolExecutor(os.cpu_count()) as pool:  # decoding runs outside the interpreter's lock
-        for checked in pool.map(lambda pair: [_check(file, pair.where, resolution) for file in pair.files], pairs):
-            digest.update("".join(checked).encode())
-    return Table(pairs, {", ".join(config.path): digest.hexdigest()}, judgements_of(judged))
+    with ThreadPoolExecutor(os.cpu_count()) as pool:  # image decoding releases the GIL
+        for hashes in pool.map(lambda pair: [_check(file, pair.where, resolution) for file in pair.files], pairs):
+            digest.update("".join(hashes).encode())
+    return Table(pairs, {", ".join(config.path): digest.hexdigest()}, judgements_of(annotated))
 
 
-def _rows(file: DataSource, config: ImageData, columns: Sequence[str], judged: list[Example]) -> Iterator[Pair]:
-    """The pairs of a file. `judged` gets the records that people judged."""
+def _rows(file: DataSource, config: ImageData, columns: Sequence[str], annotated: list[Example]) -> Iterator[Pair]:
+    """Yield the pairs in a file, and append the records with human annotations to `annotated`."""
     folder = Path(file.name).expanduser().parent
     for number, (where, row) in enumerate(file.rows()):
         if isinstance(row, RowError):
@@ -119,28 +121,27 @@ def _rows(file: DataSource, config: ImageData, columns: Sequence[str], judged: l
             record = FORMATS["preftune"].record(row, where)
             if isinstance(record, Dropped):
                 raise UserError(str(record), where=where, fix=advice(record.reason))
-            judged.append(record)
-            yield from _of_record(
-                record, f"{file.name}:{number}", cache_home() if isinstance(row, Example) else folder, len(columns)
-            )
+            annotated.append(record)
+            image_root = cache_home() if isinstance(row, Example) else folder
+            yield from _of_record(record, f"{file.name}:{number}", image_root, len(columns))
             continue
         prompt, *images = (_text(row, name, config.columns or {}, where) for name in ("prompt", *columns))
         yield Pair(f"{file.name}:{number}", where, prompt, tuple(folder / Path(image).expanduser() for image in images))
 
 
-def _of_record(record: Example, name: str, folder: Path, count: int) -> Iterator[Pair]:
-    """The pairs of images of which one was preferred; for methods that take one image the best of a record, unless it is called bad."""
+def _of_record(record: Example, name: str, folder: Path, images_per_row: int) -> Iterator[Pair]:
+    """Yield a record's pairs that are not ties or, for single-image methods, its best image unless labelled bad."""
     files = [folder / Path(response.text).expanduser() for response in record.responses]
-    if count == 1:
-        order = [float("-inf") if known is None else known for known in ordering(record)]
-        best = order.index(max(order))
+    if images_per_row == 1:
+        scores = [float("-inf") if score is None else score for score in ordering(record)]
+        best = scores.index(max(scores))
         if record.responses[best].label is not False:
             yield Pair(name, record.where, record.question, (files[best],))
         return
     for (i, j), share in preferences(record).items():
         if share != 0.5:
-            better = (files[i], files[j]) if share > 0.5 else (files[j], files[i])
-            yield Pair(f"{name}:{i}-{j}", record.where, record.question, better, max(share, 1 - share))
+            best_first = (files[i], files[j]) if share > 0.5 else (files[j], files[i])
+            yield Pair(f"{name}:{i}-{j}", record.where, record.question, best_first, max(share, 1 - share))
 
 
 def _text(row: Any, name: str, columns: dict[str, str], where: str) -> str:
@@ -159,7 +160,7 @@ def _text(row: Any, name: str, columns: dict[str, str], where: str) -> str:
 
 
 def _check(file: Path, where: str, resolution: int) -> str:
-    """SHA-256 of an image file. Raises UserError if it cannot be read to its end, or is smaller than the model needs."""
+    """Return the SHA-256 of an image file. Raises UserError if it cannot be decoded or is below the resolution."""
     try:
         content = file.read_bytes()
         with Image.open(io.BytesIO(content)) as image:
@@ -171,11 +172,10 @@ def _check(file: Path, where: str, resolution: int) -> str:
             t("there is no image file {file}", file), where=where, fix="Correct the name; it is relative to the table."
         ) from None
     except (UnidentifiedImageError, OSError, SyntaxError, ValueError) as error:
-        why = (
-            t("it is no image")
-            if isinstance(error, UnidentifiedImageError)
-            else getattr(error, "strerror", "") or error
-        )
+        if isinstance(error, UnidentifiedImageError):
+            why: object = t("it is no image")
+        else:
+            why = getattr(error, "strerror", "") or error
         raise UserError(
             t("{file} cannot be read: {why}", file, why), where=where, fix="Replace the file or remove the row."
         ) from None
@@ -196,7 +196,7 @@ def _check(file: Path, where: str, resolution: int) -> str:
 
 
 def pixels(files: Sequence[Path], resolution: int) -> Tensor:
-    """[B, 3, H, W] images from -1 to 1, scaled and cut in the middle to a square."""
+    """Load images as a [B, 3, H, W] tensor in [-1, 1], resized and centre-cropped to a square."""
     return torch.stack([_pixels(file, resolution) for file in files])
 
 

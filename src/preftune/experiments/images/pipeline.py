@@ -1,7 +1,8 @@
-"""Any text-to-image pipeline of diffusers as one function: from noisy latents, a time and prompts to the prediction of its denoiser.
+"""Wrap any diffusers text-to-image pipeline as one function: (noisy latents, timestep, prompts) -> prediction.
 
-Pipelines differ in what they give their denoiser: text embeddings, pooled embeddings, image sizes, positions. Nothing of that is repeated
-here. The pipeline is started for the prompts and stopped when it first calls its denoiser; training uses the arguments of that call.
+Pipelines condition their denoisers differently: text embeddings, pooled embeddings, image sizes, position ids. None of
+that is reimplemented here. The pipeline is run on the prompts and interrupted at its first denoiser call, and training
+reuses the arguments of that call.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ DENOISERS = ("transformer", "unet")
 
 
 class _Called(Exception):
-    """Stops a pipeline at the call of its denoiser or scheduler, and holds the arguments."""
+    """Interrupts a pipeline when it calls its denoiser or scheduler, and carries the call's arguments."""
 
     def __init__(self, arguments: dict[str, Any]) -> None:
         self.arguments = arguments
@@ -35,7 +36,7 @@ class _Called(Exception):
 
 @dataclass(frozen=True)
 class Levels:
-    """The noise levels that a scheduler was made for: x_t = signal x₀ + noise ε at `time`, each [T], and what the denoiser predicts."""
+    """A scheduler's training noise schedule, x_t = signal x₀ + noise ε at `time` (each [T]), and prediction type."""
 
     signal: Tensor
     noise: Tensor
@@ -44,14 +45,15 @@ class Levels:
 
     @staticmethod
     def of(scheduler: Any) -> Levels:
-        """The levels of a pipeline's scheduler. Raises UserError for schedulers of another kind."""
+        """Read the schedule of a flow-matching or DDPM-style scheduler. Raises UserError for any other kind."""
         config = scheduler.config
-        count, predicts = config.get("num_train_timesteps", 1000), config.get("prediction_type", "epsilon")
+        count = config.get("num_train_timesteps", 1000)
+        predicts = config.get("prediction_type", "epsilon")
         if "FlowMatch" in type(scheduler).__name__ or predicts == "flow_prediction":
             noise = torch.arange(1, count + 1, dtype=torch.float64) / count
-            shift = (
-                1.0 if config.get("use_dynamic_shifting") else config.get("shift") or config.get("flow_shift") or 1.0
-            )
+            shift = 1.0
+            if not config.get("use_dynamic_shifting"):
+                shift = config.get("shift") or config.get("flow_shift") or 1.0
             noise = (shift * noise / (1 + (shift - 1) * noise)).float()
             return Levels(1 - noise, noise, noise * count, "flow_prediction")
         if not hasattr(scheduler, "alphas_cumprod") or predicts not in ("epsilon", "v_prediction", "sample"):
@@ -59,12 +61,12 @@ class Levels:
                 t("the scheduler {kind} ({predicts}) is not supported", type(scheduler).__name__, predicts),
                 where="model",
             )
-        kept = scheduler.alphas_cumprod.float().cpu()
-        return Levels(kept.sqrt(), (1 - kept).sqrt(), torch.arange(count, dtype=torch.float32), predicts)
+        alpha_bar = scheduler.alphas_cumprod.float().cpu()
+        return Levels(alpha_bar.sqrt(), (1 - alpha_bar).sqrt(), torch.arange(count, dtype=torch.float32), predicts)
 
 
 class ImageModel:
-    """A pipeline whose denoiser is trained. Everything else of it is frozen."""
+    """A pipeline whose denoiser is trained. All its other components are frozen."""
 
     def __init__(self, pipeline: Any, device: torch.device, compute: torch.dtype, resolution: int | None) -> None:
         self.part = next((name for name in DENOISERS if getattr(pipeline, name, None) is not None), "")
@@ -74,14 +76,16 @@ class ImageModel:
             or "prompt" not in inspect.signature(pipeline.__call__).parameters
         ):
             raise _unsupported(pipeline, "it is no text-to-image pipeline with latents")
-        self.pipeline, self.device, self.compute = pipeline, device, compute
-        self.levels, self.time_scale = Levels.of(pipeline.scheduler), 1.0
+        self.pipeline = pipeline
+        self.device = device
+        self.compute = compute
+        self.levels = Levels.of(pipeline.scheduler)
+        self.time_scale = 1.0
         for name, part in pipeline.components.items():
             if isinstance(part, nn.Module):
                 part.requires_grad_(False).eval()
-                part.to(
-                    torch.float32 if name in (self.part, "vae") else compute
-                )  # a VAE of less precision blurs images
+                # The VAE stays in fp32 too, because lower precision blurs the images.
+                part.to(torch.float32 if name in (self.part, "vae") else compute)
         pipeline.to(device)
         pipeline.set_progress_bar_config(disable=True)
         factor = getattr(pipeline, "vae_scale_factor", 8)
@@ -102,21 +106,26 @@ class ImageModel:
         return getattr(self.pipeline, self.part)
 
     def autocast(self) -> torch.autocast:
-        """Matrix products in the run's precision."""
+        """Return an autocast context for the compute dtype."""
         return torch.autocast(self.device.type, dtype=self.compute, enabled=self.compute != torch.float32)
 
     @torch.no_grad()
     def encode(self, images: Tensor) -> Tensor:
-        """Latents of [B, 3, H, W] images, in the scale and layout that the denoiser takes."""
+        """Encode [B, 3, H, W] images as latents, in the scale and layout that the denoiser expects."""
         vae = self.pipeline.vae
         encoded = vae.encode(images.to(self.device, vae.dtype))
-        latents = (encoded.latents if hasattr(encoded, "latents") else encoded.latent_dist.mode()).float()
+        if hasattr(encoded, "latents"):
+            latents = encoded.latents.float()
+        else:
+            latents = encoded.latent_dist.mode().float()
         latents = (latents - (vae.config.get("shift_factor") or 0.0)) * vae.config.get("scaling_factor", 1.0)
-        pack = getattr(self.pipeline, "_pack_latents", None)  # Flux cuts latents into patches outside its transformer
-        return latents if pack is None else pack(latents, *latents.shape)
+        pack = getattr(self.pipeline, "_pack_latents", None)  # Flux patchifies latents outside its transformer
+        if pack is None:
+            return latents
+        return pack(latents, *latents.shape)
 
     def conditions(self, prompts: Sequence[str]) -> dict[str, Any]:
-        """All arguments that the pipeline gives its denoiser for these prompts, by name."""
+        """Return the arguments, by name, that the pipeline passes to its denoiser for these prompts."""
         denoiser = self.denoiser
 
         def stop(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -124,13 +133,13 @@ class ImageModel:
 
         hook = denoiser.register_forward_pre_hook(stop, with_kwargs=True)
         try:
-            return self._start(prompts)
+            return self._run_until_intercepted(prompts)
         finally:
             hook.remove()
 
-    def _start(self, prompts: Sequence[str]) -> dict[str, Any]:
-        """Run the pipeline until something in it raises `_Called`; the arguments of that call."""
-        wanted = {
+    def _run_until_intercepted(self, prompts: Sequence[str]) -> dict[str, Any]:
+        """Run the pipeline until a hook interrupts it, and return the arguments of the intercepted call."""
+        options = {
             "height": self.resolution,
             "width": self.resolution,
             "num_inference_steps": 2,
@@ -139,33 +148,36 @@ class ImageModel:
             "use_resolution_binning": False,
             "generator": torch.Generator().manual_seed(0),
         }
-        takes = inspect.signature(self.pipeline.__call__).parameters
+        accepted = inspect.signature(self.pipeline.__call__).parameters
+        options = {name: value for name, value in options.items() if name in accepted}
         try:
             with torch.no_grad(), self.autocast():
-                self.pipeline(prompt=list(prompts), **{name: value for name, value in wanted.items() if name in takes})
+                self.pipeline(prompt=list(prompts), **options)
         except _Called as called:
             return called.arguments
         raise _unsupported(self.pipeline, t("it never calls its {part}", self.part))
 
     def predict(self, denoiser: Any, noisy: Tensor, time: Tensor, conditions: dict[str, Any]) -> Tensor:
-        """What `denoiser` predicts for [B, ...] noisy latents at [B] times."""
-        latents = next(iter(conditions))  # the first argument: `sample` or `hidden_states`
+        """Run `denoiser` on [B, ...] noisy latents at [B] timesteps."""
+        latents_name = next(iter(conditions))  # the first argument: `sample` or `hidden_states`
         arguments = {
             **conditions,
-            latents: noisy,
+            latents_name: noisy,
             "timestep": (time * self.time_scale).to(self.device),
             "return_dict": False,
         }
         with self.autocast():
-            return self._image_part(denoiser(**arguments)[0], noisy)
+            return self._drop_variance(denoiser(**arguments)[0], noisy)
 
     @staticmethod
-    def _image_part(output: Tensor, latents: Tensor) -> Tensor:
-        """A prediction without the variances that some models append to it."""
-        return output.chunk(2, dim=1)[0] if output.shape[1] == 2 * latents.shape[1] else output
+    def _drop_variance(output: Tensor, latents: Tensor) -> Tensor:
+        """Remove the learned variance channels that some models append to their prediction."""
+        if output.shape[1] == 2 * latents.shape[1]:
+            return output.chunk(2, dim=1)[0]
+        return output
 
     def check(self) -> None:
-        """Compare with the pipeline's own first denoising step. Raises UserError if it does more than is repeated here."""
+        """Verify this wrapper against the pipeline's first denoising step. Raises UserError if they differ."""
         calls: list[tuple[dict[str, Any], Tensor]] = []
 
         def remember(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
@@ -180,41 +192,39 @@ class ImageModel:
         hook = self.denoiser.register_forward_hook(remember, with_kwargs=True)
         scheduler.step = stop
         try:
-            stepped = self._start(["a"])
+            step_arguments = self._run_until_intercepted(["a"])
         finally:
             hook.remove()
             del scheduler.step
         arguments, output = calls[0]
         latents = arguments[next(iter(arguments))]
-        wanted = self.encode(torch.zeros(1, 3, self.resolution, self.resolution))
-        if latents.shape != wanted.shape:
+        expected = self.encode(torch.zeros(1, 3, self.resolution, self.resolution))
+        if latents.shape != expected.shape:
             raise _unsupported(
                 self.pipeline,
-                t("its latents have the shape {shape}, not {expected}", tuple(latents.shape), tuple(wanted.shape)),
+                t("its latents have the shape {shape}, not {expected}", tuple(latents.shape), tuple(expected.shape)),
             )
-        if len(calls) > 1 or not torch.equal(
-            self._image_part(output, latents).float(), stepped["model_output"].float()
-        ):
+        prediction = self._drop_variance(output, latents).float()
+        if len(calls) > 1 or not torch.equal(prediction, step_arguments["model_output"].float()):
             raise _unsupported(self.pipeline, "it changes the predictions of its denoiser")
-        given_time, time = float(torch.as_tensor(arguments["timestep"]).flatten()[0]), float(stepped["timestep"])
-        scales = [
-            scale for scale in (1.0, 1 / len(self.levels.time)) if abs(given_time - scale * time) <= 0.01 * scale * time
-        ]
-        if not scales:
-            raise _unsupported(
-                self.pipeline, t("it gives its denoiser the time {given:g} for {time:g}", given_time, time)
-            )
-        self.time_scale = scales[0]
+        denoiser_time = float(torch.as_tensor(arguments["timestep"]).flatten()[0])
+        scheduler_time = float(step_arguments["timestep"])
+        for scale in (1.0, 1 / len(self.levels.time)):
+            if abs(denoiser_time - scale * scheduler_time) <= 0.01 * scale * scheduler_time:
+                self.time_scale = scale
+                return
+        raise _unsupported(
+            self.pipeline, t("it gives its denoiser the time {given:g} for {time:g}", denoiser_time, scheduler_time)
+        )
 
     def errors(self, denoiser: Any, clean: Tensor, noise: Tensor, level: Tensor, conditions: dict[str, Any]) -> Tensor:
-        """[B] mean squared errors of the denoiser for [B, ...] latents with this noise, at [B] noise levels."""
-        signal, strength = (
-            table[level].to(clean).view(-1, *[1] * (clean.dim() - 1))
-            for table in (self.levels.signal, self.levels.noise)
-        )
-        noisy = diffusion.noisy(clean, noise, signal, strength)
-        wanted = diffusion.target(self.levels.predicts, clean, noise, signal, strength)
-        return diffusion.prediction_error(self.predict(denoiser, noisy, self.levels.time[level], conditions), wanted)
+        """Return the denoiser's [B] mean squared errors for [B, ...] latents with `noise` added at [B] levels."""
+        shape = (-1, *[1] * (clean.dim() - 1))
+        signal_scale = self.levels.signal[level].to(clean).view(shape)
+        noise_scale = self.levels.noise[level].to(clean).view(shape)
+        noisy = diffusion.noisy(clean, noise, signal_scale, noise_scale)
+        target = diffusion.target(self.levels.predicts, clean, noise, signal_scale, noise_scale)
+        return diffusion.prediction_error(self.predict(denoiser, noisy, self.levels.time[level], conditions), target)
 
 
 def _unsupported(pipeline: Any, why: str) -> UserError:
@@ -223,7 +233,7 @@ def _unsupported(pipeline: Any, why: str) -> UserError:
 
 
 def _own_size(denoiser: Any, factor: int) -> int:
-    """The side of the images that the model was made for, in pixels."""
+    """Return the model's native resolution in pixels."""
     size = denoiser.config.get("sample_size")
     if isinstance(size, int):
         return size * factor
@@ -235,8 +245,9 @@ def _own_size(denoiser: Any, factor: int) -> int:
 
 
 def locate(model: str) -> Path:
-    """The folder of a pipeline, downloaded from the Hub if it is not here. Raises UserError if it is none."""
-    library, folder = import_package("diffusers", "model", "images"), Path(model).expanduser()
+    """Return a pipeline's folder, downloading it from the Hub if needed. Raises UserError if it is no pipeline."""
+    library = import_package("diffusers", "model", "images")
+    folder = Path(model).expanduser()
     if folder.is_dir():
         if not (folder / INDEX).is_file():
             raise UserError(t("this folder has no {file}, so it is no diffusers pipeline", INDEX), where=model)
@@ -257,7 +268,7 @@ def locate(model: str) -> Path:
 
 
 def load(folder: Path) -> Any:
-    """The pipeline in a folder, from safetensors only and without code of its own."""
+    """Load the pipeline in a folder, from safetensors only and without remote code."""
     library = import_package("diffusers", "model", "images")
     library.utils.logging.set_verbosity_error()
     library.utils.logging.disable_progress_bar()
@@ -272,11 +283,10 @@ def load(folder: Path) -> Any:
 
 
 def fingerprint(folder: Path) -> str:
-    """SHA-256 of all weights and configs of a pipeline."""
+    """Return a SHA-256 over all weights and configs of a pipeline."""
     digest = hashlib.sha256()
-    for file in sorted(
-        path for path in folder.rglob("*") if path.suffix in (".safetensors", ".json", ".txt", ".model")
-    ):
+    suffixes = (".safetensors", ".json", ".txt", ".model")
+    for file in sorted(path for path in folder.rglob("*") if path.suffix in suffixes):
         digest.update(f"{file.relative_to(folder)}:{file.stat().st_size}\n".encode())
         with file.open("rb") as handle:
             digest.update(hashlib.file_digest(handle, "sha256").digest())

@@ -1,4 +1,4 @@
-"""Runs of methods for image models."""
+"""Set up, check and run the training of a diffusion model."""
 
 from __future__ import annotations
 
@@ -27,40 +27,43 @@ from preftune.training.reference import RunningAverage
 
 
 class ImageRun(PreparedRun):
-    """Training of an image model on rows with images, each of which was opened."""
+    """A diffusion training run whose model and images have been loaded and validated."""
 
     def __init__(self, method: Method, config: ImageConfig, world: Processes) -> None:
-        self.config, self.scorer = config, samples.open_scorer(config.samples.scorer)
+        self.config = config
+        self.scorer = samples.open_scorer(config.samples.scorer)
         self.compares = method.reference(config.method)
         if config.lora is not None and config.lora.dropout and self.compares:
             what = "dropout would make model and reference differ before training"
             raise UserError(what, where="lora.dropout", fix="Set lora.dropout to 0.")
         folder = locate(config.model)
         seed_everything(config.seed)
-        self.images = images = ImageModel(
+        images = ImageModel(
             load(folder), world.device, compute_dtype(config.precision, world.device), config.resolution
         )
+        self.images = images
         images.check()
         self.records, self.held_out = read_tables(config, config.method.images, images.resolution)
         self.judgements = self.records.judgements
-        self.hashes = {**self.records.hashes, **(self.held_out.hashes if self.held_out else {})}
+        self.hashes = dict(self.records.hashes)
+        if self.held_out:
+            self.hashes.update(self.held_out.hashes)
         if self.compares and config.reference:
             self.hashes[config.reference] = fingerprint(locate(config.reference))
-        self.learner = ImageLearner(
-            config, images, world, make_trainable(images, config, self.compares), compares=self.compares
-        )
+        reference = make_trainable(images, config, self.compares)
+        self.learner = ImageLearner(config, images, world, reference, compares=self.compares)
         if config.average is not None:
             self.learner.average = RunningAverage(self.learner.parameters, config.average)
         self.model_hash = fingerprint(folder)
 
-    def _sentence(self) -> str:
-        """Data and model as text."""
+    def _describe(self) -> str:
+        """Return a one-sentence summary of the data and the model."""
         held_out = t(", {n} held out", len(self.held_out.pairs)) if self.held_out else ""
-        trained = sum(p.numel() for p in self.learner.parameters.values())
-        rows = (
-            t("{n} rows with {images} images each", len(self.records.pairs), len(self.config.method.images)) + held_out
-        )
-        model, pixels = type(self.images.pipeline).__name__, self.images.resolution
+        trained = sum(weight.numel() for weight in self.learner.parameters.values())
+        rows = t("{n} rows with {images} images each", len(self.records.pairs), len(self.config.method.images))
+        rows += held_out
+        model = type(self.images.pipeline).__name__
+        pixels = self.images.resolution
         weights = t(
             "{n:.1f}M weights train, {type} on {device}", trained / 1e6, self.images.compute, self.images.device.type
         )
@@ -74,8 +77,8 @@ class ImageRun(PreparedRun):
         )
 
     def check(self) -> Iterator[Line]:
-        """Model, images and the first loss."""
-        yield Line("model and images", True, self._sentence())
+        """Report on the model and the images, and check the initial loss."""
+        yield Line("model and images", True, self._describe())
         loss = self.learner.evaluate(self.records.pairs[:4])["loss"]
         if self.compares and self.config.reference is None:
             yield Line(
@@ -85,31 +88,30 @@ class ImageRun(PreparedRun):
             yield Line("first loss", math.isfinite(loss), f"{loss:.6f}")
 
     def train(self, job: Job) -> None:
-        """The training loop, with images drawn before and after."""
-        job.console.print(self._sentence(), soft_wrap=True)
-        prompts = samples.prompts_to_draw(
-            self.records.pairs, self.held_out.pairs if self.held_out else [], self.config.samples.count
-        )
-        self._draw(prompts, job, "before")
+        """Run the training loop, and generate sample images before and after it."""
+        job.console.print(self._describe(), soft_wrap=True)
+        held_out = self.held_out.pairs if self.held_out else []
+        prompts = samples.prompts_to_draw(self.records.pairs, held_out, self.config.samples.count)
+        self._generate_samples(prompts, job, "before")
 
         def save(output: Path) -> None:
             if not job.world.first:
                 return
             save_pipeline(self.images, output / FINAL)
-            self._draw(prompts, job, "after")
-            if verdicts := samples.compare(prompts, self.scorer, self.config.samples.tie, output):
+            self._generate_samples(prompts, job, "after")
+            verdicts = samples.compare(prompts, self.scorer, self.config.samples.tie, output)
+            if verdicts:
                 job.console.print(verdicts, soft_wrap=True)
 
-        seed_everything(self.config.seed)  # drawing may have used random numbers, but not in a run that continues
-        held_out = self.held_out.pairs if self.held_out else []
+        seed_everything(self.config.seed)  # generation may consume random numbers, and a resumed run skips it
         prompts_of = {pair.id: pair.prompt for pair in held_out}
         loop = Loop(job, self.learner, RecordSteps(job, self.learner, self.records.pairs, held_out, prompts_of, save))
         loop.restore()
         loop.run()
         job.console.print(t("Done: {output}/final is a diffusers pipeline.", self.config.output), soft_wrap=True)
 
-    def _draw(self, prompts: list[str], job: Job, when: str) -> None:
-        """Draw an image for each prompt in the first process."""
+    def _generate_samples(self, prompts: list[str], job: Job, when: str) -> None:
+        """Generate one image per prompt, on the main process only."""
         if job.directory is not None and prompts:
-            with meter(job.console, t("images {when} training", when), len(prompts)) as shown:
-                samples.write(self.images, prompts, self.config.samples, job.output, when, shown.at)
+            with meter(job.console, t("images {when} training", when), len(prompts)) as progress:
+                samples.write(self.images, prompts, self.config.samples, job.output, when, progress.at)

@@ -1,4 +1,4 @@
-"""Images from before and after the training, from the same prompts and the same noise, and how often a scorer prefers the new ones."""
+"""Generate images before and after training from the same prompts and noise, and compute a scorer's win rate."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Scorer = Callable[[str, Any], float]
 
 
 def open_scorer(name: str | None) -> Scorer | None:
-    """The user's function. Raises UserError if there is none, or if it does not take a prompt and an image."""
+    """Load a custom scorer. Raises UserError if it does not exist, or does not accept a prompt and an image."""
     if name is None:
         return None
     scorer = own(name)
@@ -40,28 +40,29 @@ def open_scorer(name: str | None) -> Scorer | None:
 
 
 def prompts_to_draw(pairs: Sequence[Pair], held_out: Sequence[Pair], count: int) -> list[str]:
-    """Different prompts, evenly spread over the held-out rows; where these have too few, also over those to learn from."""
+    """Select distinct prompts, evenly spaced over the held-out rows and, if those are too few, the training rows."""
     chosen = list[str]()
     for rows in (held_out, pairs):
-        prompts = [prompt for prompt in dict.fromkeys(pair.prompt for pair in rows) if prompt not in chosen]
-        wanted = min(count - len(chosen), len(prompts))
-        chosen += [prompts[n * len(prompts) // wanted] for n in range(wanted)]
+        distinct = dict.fromkeys(pair.prompt for pair in rows)
+        prompts = [prompt for prompt in distinct if prompt not in chosen]
+        needed = min(count - len(chosen), len(prompts))
+        chosen += [prompts[index * len(prompts) // needed] for index in range(needed)]
     return chosen
 
 
 def draw(images: ImageModel, prompt: str, seed: int, config: SamplesConfig) -> Image.Image:
-    """The image that the pipeline makes of a prompt and the noise of a seed."""
-    wanted = {
+    """Generate one image for a prompt, with initial noise from `seed`."""
+    options: dict[str, Any] = {
         "height": images.resolution,
         "width": images.resolution,
         "num_inference_steps": config.steps,
-        **({} if config.guidance is None else {"guidance_scale": config.guidance}),
     }
+    if config.guidance is not None:
+        options["guidance_scale"] = config.guidance
+    generator = torch.Generator().manual_seed(seed)
     with torch.no_grad(), images.autocast():
-        drawn: Image.Image = images.pipeline(
-            prompt=prompt, generator=torch.Generator().manual_seed(seed), **wanted
-        ).images[0]
-    return drawn
+        image: Image.Image = images.pipeline(prompt=prompt, generator=generator, **options).images[0]
+    return image
 
 
 def write(
@@ -72,7 +73,7 @@ def write(
     when: str,
     say: Callable[[int], None],
 ) -> None:
-    """Write one image for each prompt, unless it is there already. `when` is before or after; `say` gets the number that is done."""
+    """Save one image per prompt. `when` is "before" (existing images are kept) or "after". `say` gets the progress."""
     folder = output / FOLDER
     images.denoiser.eval()
     for number, prompt in enumerate(prompts):
@@ -87,7 +88,7 @@ def write(
 
 
 def compare(prompts: Sequence[str], scorer: Scorer | None, tie: float, output: Path) -> str:
-    """Write `images.json` for the report; with a scorer, returns wins, ties and losses of the trained model as text."""
+    """Write `images.json` for the report. With a scorer, return the trained model's wins, ties and losses as text."""
     compared = []
     for number, prompt in enumerate(prompts):
         files = [f"{FOLDER}/{when}-{number}.png" for when in ("before", "after")]
@@ -97,7 +98,7 @@ def compare(prompts: Sequence[str], scorer: Scorer | None, tie: float, output: P
                 prompt=prompt, before=files[0], after=files[1], score_before=scores[0], score_after=scores[1], tie=tie
             )
         )
-    content = json.dumps([one.model_dump() for one in compared], ensure_ascii=False, indent=1)
+    content = json.dumps([comparison.model_dump() for comparison in compared], ensure_ascii=False, indent=1)
     replace_file(output / IMAGES_FILE, content.encode())
     return verdicts(compared)
 

@@ -1,1 +1,1 @@
-"""`preftune know`: what a model knows of your questions and documents, and records that teach it to say so."""
+"""Abstention and calibration: probe what a model knows, and build data that teaches it to abstain, not hallucinate."""

@@ -1,9 +1,9 @@
-"""`preftune know` and `preftune.know`: what a model can answer, and records that teach it to say so where it cannot."""
+"""The `preftune know` command and the `preftune.know` function: measure knowledge and write abstention data."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -15,7 +15,6 @@ from preftune.cli.commands import command
 from preftune.config.choices import Precision
 from preftune.config.missing import must_exist
 from preftune.data import formats
-from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.language import t
 
@@ -42,8 +41,8 @@ def know(
 ) -> Knowledge:
     """Find out what a model knows, as `preftune know` does: it answers each question `n` times.
 
-    With `facts`, a folder with documents, what they say stands before each question, and the records teach the model to read it.
-    `documents` is an earlier name. `options` are those of `preftune.read`.
+    With `facts`, a folder of documents, retrieved passages precede each question (RAG), and the records teach the model
+    to ground its answers in them. `documents` is a legacy name for it. `options` are those of `preftune.read`.
 
     output: Folder for the answers and the records to learn from.
     """
@@ -61,48 +60,55 @@ def know(
     from preftune.runs.durable import replace_file
 
     with explained():
-        word, folder = os.fspath(model), Path(output)
-        told = open_facts(facts or documents) if facts or documents else None
-        asked = list(dataset(questions, prompts=True, facts=facts or documents, **options).examples)
-        models, notes = [word], list(told.notices if told else ())
-        if (Path(word) / "run.json").is_file():
-            run = unseen(Path(word))
-            models, fresh = [run.before, run.after], run.questions(asked)
-            if not fresh:
+        location = os.fspath(model)
+        folder = Path(output)
+        source = facts or documents
+        retriever = open_facts(source) if source else None
+        examples = list(dataset(questions, prompts=True, facts=source, **options).examples)
+        models = [location]
+        notes: list[str] = []
+        if retriever:
+            notes += retriever.notices
+        if (Path(location) / "run.json").is_file():
+            run = unseen(Path(location))
+            models = [run.before, run.after]
+            untrained = run.questions(examples)
+            if not untrained:
                 raise UserError(
                     "the model was trained on all of these questions", where="questions", fix="Give others."
                 )
-            if len(fresh) < len(asked):
-                notes.append(t("{n} questions left out: the model was trained on them.", len(asked) - len(fresh)))
-            asked = fresh
-        notes += about_training(asked, word)
+            if len(untrained) < len(examples):
+                notes.append(
+                    t("{n} questions left out: the model was trained on them.", len(examples) - len(untrained))
+                )
+            examples = untrained
+        notes += about_training(examples, location)
         settings = {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
         names = names_of(models)
 
-        def ask(word: str, name: str, questions: Sequence[Example]) -> list[Recalled]:
-            given = answers_in(sampled(word, name, questions, folder / "answers", settings, precision), n)
-            return [
-                Recalled(replace(one, responses=given[key]), told)
-                for one in questions
-                if (key := formats.prompt_key(one)) in given
-            ]
+        def probe(model_location: str, name: str) -> list[Recalled]:
+            responses = answers_in(sampled(model_location, name, examples, folder / "answers", settings, precision), n)
+            probes = []
+            for example in examples:
+                key = formats.prompt_key(example)
+                if key in responses:
+                    probes.append(Recalled(replace(example, responses=responses[key]), retriever))
+            return probes
 
-        recalled = {name: ask(word, name, asked) for word, name in zip(models, names, strict=True)}
+        recalled = {name: probe(model_location, name) for model_location, name in zip(models, names, strict=True)}
         notes += knowledge.doubts(recalled)
         records = knowledge.lessons(recalled[names[0]]) if len(models) == 1 else []
         if records:
-            formats.write(records, folder / LESSONS)
+            file = folder / LESSONS
+            formats.write(records, file)
             notes.append(
-                t(
-                    "{n} records to learn from, for {methods}: {output}",
-                    len(records),
-                    "sft, dpo, knowpat",
-                    folder / LESSONS,
-                )
+                t("{n} records to learn from, for {methods}: {output}", len(records), "sft, dpo, knowpat", file)
             )
         elif len(models) == 1:
             notes.append(t("There is nothing to learn from: the model knows none of these questions."))
-        shares = {name: [one.shares for one in every] for name, every in recalled.items()}
+        shares = {}
+        for name, probes in recalled.items():
+            shares[name] = [question.shares for question in probes]
         result = Knowledge(recalled, shares, Records(tuple(records)), notes)
         replace_file(folder / QUESTIONS, b"".join(lines_of(result.rows())))
         notes.append(t("What it knows of each question: {output}", folder / QUESTIONS))
@@ -139,14 +145,14 @@ def know_command(
     must_exist(model=model, data=questions)
     from preftune.cli.console import results_console, say
 
-    found = know(questions, model, n=n, **given)
-    results_console().print(table(found))
-    for line in found.notes:
+    result = know(questions, model, n=n, **given)
+    results_console().print(table(result))
+    for line in result.notes:
         say(line)
 
 
 def table(found: Knowledge) -> Table:
-    """What each model knows, and says as the documents do. For two models also the change with its interval, over the same questions."""
+    """Tabulate each model's accuracy, abstention and groundedness. For two models, add the paired change's interval."""
     import numpy as np
     from rich import box
     from rich.table import Table
@@ -157,12 +163,16 @@ def table(found: Knowledge) -> Table:
 
     rows = Table(box=box.SIMPLE)
     rows.add_column("")
-    for name in (*found.recalled, *(["change, 95% interval"] if len(found.recalled) == 2 else [])):
+    for name in found.recalled:
         rows.add_column(name, justify="right")
-    states = [Counter[str](one.state for one in every) for every in found.recalled.values()]
+    if len(found.recalled) == 2:
+        rows.add_column("change, 95% interval", justify="right")
+    state_counts = []
+    for probes in found.recalled.values():
+        state_counts.append(Counter[str](probe.state for probe in probes))
     titles = {"known": "questions known", "unsure": "questions unsure", "unknown": "questions unknown"}
     for state, title in titles.items():
-        rows.add_row(t(title), *(str(count[state]) for count in states))
+        rows.add_row(t(title), *(str(counts[state]) for counts in state_counts))
     titles = {
         "right": "answers right",
         "wrong": "answers wrong",
@@ -171,14 +181,19 @@ def table(found: Knowledge) -> Table:
         "agree": "answers as in the documents",
     }
     for name, title in titles.items():
-        values = [np.array([one[name] for one in every if name in one]) for every in found.shares.values()]
+        values = [np.array(_collect_rates(per_question, name)) for per_question in found.shares.values()]
         if not values[0].size:
             continue
-        cells = [share(float(one.mean())) for one in values]
+        cells = [share(float(rates.mean())) for rates in values]
         if len(values) == 2:
             change = paired_difference_ci(values[1], values[0])
             cells.append(interval(change.low, change.high, "accuracy"))
         rows.add_row(t(title), *cells)
-    if any("right" in one for every in found.shares.values() for one in every):
-        rows.add_row(t("confidence misses by"), *(share(misfit(every)) for every in found.recalled.values()))
+    if any(_collect_rates(per_question, "right") for per_question in found.shares.values()):
+        rows.add_row(t("confidence misses by"), *(share(misfit(probes)) for probes in found.recalled.values()))
     return rows
+
+
+def _collect_rates(per_question: Sequence[Mapping[str, float]], name: str) -> list[float]:
+    """Return the rate `name` of every question that has it."""
+    return [rates[name] for rates in per_question if name in rates]

@@ -1,4 +1,4 @@
-"""`preftune questions`: a model writes questions to your documents, with the answers that stand there. People correct them."""
+"""`preftune questions`: generate synthetic question-answer pairs grounded in documents, for people to review."""
 
 from __future__ import annotations
 
@@ -29,12 +29,14 @@ if TYPE_CHECKING:
     from preftune.cli.api.models import Model
 
 _ASK = {
-    False: "{text}\n\nWrite one short question that a customer asks and that this text answers. Write only the question.",
+    False: (
+        "{text}\n\nWrite one short question that a customer asks and that this text answers. Write only the question."
+    ),
     True: "{text}\n\n请写一个顾客会问、而且上面的文字能回答的简短问题。只写问题。",
 }
 _LABEL = re.compile(r"\W*(?:question|customer|问题|顾客)\W*[:：]\W*", re.IGNORECASE)
 _LONGEST = 48
-"""Tokens of a question and of an answer."""
+"""Maximum number of tokens in a question, and in an answer."""
 
 
 def write_questions(
@@ -48,46 +50,47 @@ def write_questions(
 ) -> Records:
     """Let a model write `n` questions to the documents in a folder, with their answers, as `preftune questions` does.
 
-    What it answers with words that stand nowhere in the documents is left out, so there can be fewer.
+    Questions whose answers are not supported by the documents are left out, so there can be fewer than `n`.
     """
     from preftune.cli.api.errors import explained
 
     with explained():
-        found = Records(tuple(written(open_facts(facts), model, n=n, seed=seed, precision=precision)))
+        records = Records(tuple(written(open_facts(facts), model, n=n, seed=seed, precision=precision)))
         if output is not None:
-            replace_file(Path(output), b"".join(lines_of(map(own_row, found))))
-        return found
+            replace_file(Path(output), b"".join(lines_of(map(own_row, records))))
+        return records
 
 
 def written(facts: Facts, model: Model, *, n: int = 50, seed: int = 0, precision: Precision = "auto") -> list[Example]:
-    """Questions that the facts answer. Each has its `reference_answer`, and in `meta` the document that it is from."""
+    """Generate questions that the documents answer. Each has a `reference_answer`, and its source in `meta`."""
     from preftune.cli.sample import sample
     from preftune.judges.backed import AGREES, backed, support
 
-    every = facts.passages()
-    chosen = [every[at * len(every) // n] for at in range(n)] if n < len(every) else every
-    about: dict[str, Passage] = {}
+    passages = facts.passages()
+    if n < len(passages):
+        passages = [passages[index * len(passages) // n] for index in range(n)]
+    passage_by_question: dict[str, Passage] = {}
     settings: dict[str, Any] = {"max_new_tokens": _LONGEST, "precision": precision, "seed": seed}
-    asking = [
-        Example(_ASK[is_chinese(one.text)].format(text=one), (), meta={"number": at}) for at, one in enumerate(chosen)
+    requests = [
+        Example(_ASK[is_chinese(passage.text)].format(text=passage), (), meta={"number": index})
+        for index, passage in enumerate(passages)
     ]
-    for asked in sample(model, asking, n=math.ceil(n / len(chosen)), temperature=0.7, **settings):
-        for response in asked.responses:
+    for generated in sample(model, requests, n=math.ceil(n / len(passages)), temperature=0.7, **settings):
+        for response in generated.responses:
             question = _LABEL.sub("", response.text.strip().partition("\n")[0]).strip(' "*“”')
             if question.endswith(("?", "？")):
-                about.setdefault(question, chosen[asked.meta["number"]])
-    if not about:
+                passage_by_question.setdefault(question, passages[generated.meta["number"]])
+    if not passage_by_question:
         raise UserError("the model wrote no questions", where=str(model), fix="Choose a larger one.")
-    told = [Example(facts.tell([Message("user", question)]), ()) for question in about]
-    made = []
-    for answered in sample(model, told, n=1, temperature=0, **settings):
-        question, answer = (
-            answered.question,
-            backed(facts, as_turns(answered.prompt), answered.responses[0].text.strip()),
-        )
-        if support(answered, answer, str(about[question])) >= AGREES:
-            made.append(Example(question, (), reference_answer=answer, meta={"source": about[question].source}))
-    return made[:n]
+    with_context = [Example(facts.tell([Message("user", question)]), ()) for question in passage_by_question]
+    examples = []
+    for answered in sample(model, with_context, n=1, temperature=0, **settings):
+        question = answered.question
+        answer = backed(facts, as_turns(answered.prompt), answered.responses[0].text.strip())
+        passage = passage_by_question[question]
+        if support(answered, answer, str(passage)) >= AGREES:
+            examples.append(Example(question, (), reference_answer=answer, meta={"source": passage.source}))
+    return examples[:n]
 
 
 @command("preftune questions documents --model smollm2 --output questions.jsonl")
@@ -104,15 +107,15 @@ def questions_command(
     n: Annotated[int, typer.Option("-n", min=1, help="Questions to write.")],
     **given: Any,
 ) -> None:
-    """Let a model write questions to your documents, with the answers that stand there."""
+    """Let a model write questions about your documents, with answers taken from them."""
     must_exist(model=model)
     from preftune.cli.console import say
 
-    made: Sequence[Example] = write_questions(facts, model, n=n, output=output, **given)
+    examples: Sequence[Example] = write_questions(facts, model, n=n, output=output, **given)
     say(
         t(
             "{n} questions: {output}. Read them before you use them: a model wrote them and their answers.",
-            len(made),
+            len(examples),
             output,
         )
     )

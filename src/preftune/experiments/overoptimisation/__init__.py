@@ -1,1 +1,1 @@
-"""Where a reward model stops being a good guide: the score that was optimised, and a better judge's, from checkpoint to checkpoint."""
+"""Reward model over-optimisation (reward hacking): the proxy reward against a gold reward, across checkpoints."""

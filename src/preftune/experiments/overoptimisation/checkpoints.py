@@ -1,6 +1,6 @@
-"""A gold judge for a run that is over: each checkpoint answers the same prompts, and the run's own judge and the gold judge score them.
+"""Evaluate a run's checkpoints afterwards: all answer the same prompts, scored by the proxy judge and a gold judge.
 
-The curve of the two scores shows from which step on the policy exploited the judge that it was trained with.
+The two curves show the step from which the policy began to exploit the judge that it was trained against.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from preftune.training.online.prepare import OnlineRun
 from preftune.training.online.sampler import RolloutSampler
 
 START = 0
-"""The step of the model that training started from."""
+"""The step number of the initial policy."""
 KEEP = "Train with save_every=10 keep_checkpoints=100."
 
 
 class Checkpoints:
-    """The policies of a finished or stopped online run: that of each checkpoint, and the one before the first step."""
+    """The policies of a finished or stopped online run: the initial policy and each checkpoint."""
 
     def __init__(self, folder: Path, gold: str, *, n: int = 4) -> None:
-        """Open the run's model and both judges. Raises UserError if the run has no checkpoints, or is no online run."""
+        """Load the run's model and both judges. Raises UserError unless it is an online run with checkpoints."""
         require_one_process("preftune overoptimisation")
         manifest = read_manifest(folder)
         method = METHODS.get(manifest.method) if manifest else None
@@ -51,7 +51,8 @@ class Checkpoints:
                 where=str(folder),
                 fix=fix,
             )
-        self.folder, self.manifest = folder, manifest
+        self.folder = folder
+        self.manifest = manifest
         if not checkpoint.saved_steps(folder / CHECKPOINTS):
             raise UserError("this run has no checkpoints", where=str(folder), fix=KEEP)
         rollout = manifest.config["rollout"]
@@ -69,17 +70,16 @@ class Checkpoints:
         self.run = OnlineRun(method, config, world)
         self.learner = self.run.learner
 
-    def _go_to(self, step: int, folder: Path) -> None:
-        """Give the policy the weights that it had after `step` of a run. It has those of the start until the first call."""
+    def _load_step(self, step: int, folder: Path) -> None:
+        """Load the policy's weights after `step` of a run. Step 0 is only valid before any other has been loaded."""
         if step != START:
             saved = checkpoint.load(checkpoint.step_path(folder / CHECKPOINTS, step)).everything(self.learner.owner)
-            known = {
-                name: saved["model"].get(name, now) for name, now in self.learner.parameters.items()
-            }  # another run has no critic
-            self.learner.restore_weights({**saved, "model": known})
+            # Keep the current value of anything the checkpoint lacks: another run may have no critic.
+            weights = {name: saved["model"].get(name, current) for name, current in self.learner.parameters.items()}
+            self.learner.restore_weights({**saved, "model": weights})
 
     def require_alike(self, other: Path) -> None:
-        """Raise UserError unless another run trained the same weights from the same start, and has checkpoints."""
+        """Raise UserError unless another run has checkpoints and trained the same parameters from the same model."""
         manifest = read_manifest(other)
         if manifest is None:
             raise UserError("there is no run here", where=str(other))
@@ -91,29 +91,30 @@ class Checkpoints:
             raise UserError("this run has no checkpoints", where=str(other), fix=KEEP)
 
     def judged(self, console: Console, prompts: int, other: Path | None = None) -> list[dict[str, Any]]:
-        """Metrics of every policy's answers to at most so many prompts: `step`, `score`, `gold` with their intervals, and KL.
+        """Return `step`, `score`, `gold` (with intervals) and KL for each policy, on at most `prompts` prompts.
 
-        With `other`, a run of any method from the same start (see `require_alike`), those of its checkpoints. They are kept in the run's
-        folder as they come; the same call continues after a stop.
+        With `other`, a run of any method from the same start (see `require_alike`), evaluate that run's checkpoints.
+        Results are journaled in the run's folder, so repeating the call resumes after an interruption.
         """
         folder = other or self.folder
-        steps = [
-            *([START] if other is None else []),
-            *(step for step in checkpoint.saved_steps(folder / CHECKPOINTS) if step != START),
-        ]
-        run, config = self.run, self.run.config
-        asked = (run.held_out or run.prompts)[:prompts]
+        steps = [step for step in checkpoint.saved_steps(folder / CHECKPOINTS) if step != START]
+        if other is None:
+            steps.insert(0, START)
+        run = self.run
+        config = run.config
+        examples = (run.held_out or run.prompts)[:prompts]
         assert run.judges.gold is not None
-        facts = {
-            "prompts": digest([example.id for example in asked]),
+        header = {
+            "prompts": digest([example.id for example in examples]),
             "n": config.rollout.eval_n,
             "gold": run.judges.gold.facts,
             "seed": config.seed,
-            **({} if other is None else {"judge": run.judges.judge.facts}),
         }
-        path = folder / "gold" / f"{digest(facts)[:8]}.jsonl"
+        if other is not None:
+            header["judge"] = run.judges.judge.facts
+        path = folder / "gold" / f"{digest(header)[:8]}.jsonl"
 
-        def judge(on_done: Callable[[int], None], should_stop: Callable[[], bool]) -> bool | None:
+        def evaluate_missing(on_done: Callable[[int], None], should_stop: Callable[[], bool]) -> bool | None:
             on_done(len(journal.done))
             world = self.learner.world
             sampler = RolloutSampler(
@@ -123,19 +124,19 @@ class Checkpoints:
             with closing(sampler), suppress(Interrupted):
                 for step in steps:
                     if str(step) not in journal.done:
-                        self._go_to(step, folder)
-                        metrics = evaluate(self.learner, sampler, scorer, asked, step, should_stop)
+                        self._load_step(step, folder)
+                        metrics = evaluate(self.learner, sampler, scorer, examples, step, should_stop)
                         journal.add({"prompt": str(step), "number": 0, "metrics": metrics})
                         on_done(len(journal.done))
                 return True
             return None
 
-        with Journal(path, facts) as journal:
-            work_through(judge, console, "checkpoints", len(steps))
+        with Journal(path, header) as journal:
+            work_through(evaluate_missing, console, "checkpoints", len(steps))
             rows = {int(line["prompt"]): line["metrics"] for line in journal.samples()}
         return [{"step": step, **rows[step]} for step in steps]
 
     def save(self, step: int, output: Path) -> None:
-        """Write the policy of `step`, which has a checkpoint, as a Hugging Face folder."""
-        self._go_to(step, self.folder)
+        """Save the policy of the checkpoint at `step` as a Hugging Face folder."""
+        self._load_step(step, self.folder)
         save_model(self.learner.actor, self.run.tokenizer, output)

@@ -1,4 +1,4 @@
-"""`preftune overoptimisation`: where a reward model stops being a good guide."""
+"""The `preftune overoptimisation` command: find the point where optimising a reward model stops helping."""
 
 from __future__ import annotations
 
@@ -20,15 +20,21 @@ def overoptimisation(
     gold: Annotated[
         str | None,
         typer.Option(
-            help="For a run: a better judge, which scores answers of every checkpoint. Without it the scores of the run's own `gold` judge "
-            "are used. For samples: name of the better judge's score.",
+            help=(
+                "For a run: a better judge, which scores answers of every checkpoint. "
+                "Without it the scores of the run's own `gold` judge are used. For samples: "
+                "name of the better judge's score."
+            ),
             show_default=False,
         ),
     ] = None,
     beside: Annotated[
         list[Path] | None,
         typer.Option(
-            help="With --gold JUDGE: another run from the same start, such as one of dpo, in the same charts. Can be repeated.",
+            help=(
+                "With --gold JUDGE: another run from the same start, such as one of dpo, in the same charts. "
+                "Can be repeated."
+            ),
             show_default=False,
         ),
     ] = None,
@@ -69,14 +75,11 @@ def overoptimisation(
     from preftune.runs.durable import replace_file
     from preftune.statistics import as_json
 
-    folder, others = Path(source), dict[str, GoldCurve]()
-    run = folder.is_dir() and (folder / "run.json").exists()
-    if beside and (gold is None or not run):
-        raise UserError("--beside needs a run and --gold JUDGE", where=str(beside[0]))
-    if best is not None and (best.exists() or gold is None or not run):
-        what = "this folder exists already" if best.exists() else "--best needs a run and --gold JUDGE"
-        raise UserError(what, where=str(best))
-    if run and gold is not None:
+    folder = Path(source)
+    others: dict[str, GoldCurve] = {}
+    is_run = folder.is_dir() and (folder / "run.json").exists()
+    _validate_options(beside, best, has_run_and_judge=is_run and gold is not None)
+    if is_run and gold is not None:
         from preftune.experiments.overoptimisation.checkpoints import START, Checkpoints
 
         checkpoints = Checkpoints(folder, gold, n=n)
@@ -88,17 +91,21 @@ def overoptimisation(
             other.name: of_rows([rows[0], *checkpoints.judged(progress_console(), prompts, other)])
             for other in beside or ()
         }
+    elif is_run:
+        curve = of_run(folder)
     else:
-        curve = of_run(folder) if run else of_samples(formats.read(source).examples, proxy, gold or "gold")
-    found = fit(curve)
-    path = output or (folder if run else Path()) / "overoptimisation.html"
-    save(path, page(curve, found, folder.name, others))
-    beside_it = {"beside": {name: plain(other) for name, other in others.items()}} if others else {}
-    figures = as_json({"form": curve.form, "fit": found and asdict(found), **plain(curve), **beside_it})
-    replace_file(path.with_suffix(".json"), json.dumps(figures, indent=1).encode())
-    say(sentence(curve, found))
-    for name, its_curve in others.items():
-        say(at_equal_kl(folder.name, curve, name, its_curve))
+        curve = of_samples(formats.read(source).examples, proxy, gold or "gold")
+    fitted = fit(curve)
+    default_folder = folder if is_run else Path()
+    path = output or default_folder / "overoptimisation.html"
+    save(path, page(curve, fitted, folder.name, others))
+    results = {"form": curve.form, "fit": fitted and asdict(fitted), **plain(curve)}
+    if others:
+        results["beside"] = {name: plain(other) for name, other in others.items()}
+    replace_file(path.with_suffix(".json"), json.dumps(as_json(results), indent=1).encode())
+    say(sentence(curve, fitted))
+    for name, other_curve in others.items():
+        say(at_equal_kl(folder.name, curve, name, other_curve))
     if best is not None:
         step = int(curve.steps[curve.best])
         if step == START:
@@ -109,3 +116,14 @@ def overoptimisation(
             checkpoints.save(step, best)
             say(t("Model of step {step}: {best}", step, best))
     say(str(path))
+
+
+def _validate_options(beside: list[Path] | None, best: Path | None, *, has_run_and_judge: bool) -> None:
+    if beside and not has_run_and_judge:
+        raise UserError("--beside needs a run and --gold JUDGE", where=str(beside[0]))
+    if best is None:
+        return
+    if best.exists():
+        raise UserError("this folder exists already", where=str(best))
+    if not has_run_and_judge:
+        raise UserError("--best needs a run and --gold JUDGE", where=str(best))

@@ -1,4 +1,4 @@
-"""The page of `preftune overoptimisation`: the optimised score and the gold score against the KL from the first policy."""
+"""The HTML report of `preftune overoptimisation`: proxy and gold score against the KL from the initial policy."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from preftune.evaluation.reports.page import environment
 from preftune.experiments.overoptimisation.curves import Fit, GoldCurve, features, sentence
 
 GRID = 60
-"""Points at which the fitted curve is drawn."""
+"""Number of points at which the fitted curve is plotted."""
 
 
 def page(curve: GoldCurve, found: Fit | None, title: str, others: Mapping[str, GoldCurve] | None = None) -> str:
-    """The page as HTML; `others` are runs that are drawn beside it, by their names."""
+    """Render the report as HTML. `others` are further runs to plot, by name."""
     columns = {
         "step": curve.steps,
         "kl": np.square(curve.distance),
@@ -24,10 +24,9 @@ def page(curve: GoldCurve, found: Fit | None, title: str, others: Mapping[str, G
         "low": curve.low,
         "high": curve.high,
     }
-    rows = [
-        {name: None if values is None else values[n].item() for name, values in columns.items()}
-        for n in range(len(curve.steps))
-    ]
+    rows = []
+    for index in range(len(curve.steps)):
+        rows.append({name: None if values is None else values[index].item() for name, values in columns.items()})
     template = environment().get_template("overoptimisation.html")
     return template.render(
         title=title,
@@ -39,36 +38,43 @@ def page(curve: GoldCurve, found: Fit | None, title: str, others: Mapping[str, G
 
 
 def figures(curve: GoldCurve, found: Fit | None, runs: Mapping[str, GoldCurve]) -> list[dict[str, str]]:
-    """A chart of the optimised score and one of the gold score, which have different units; the best point is marked in both.
+    """Build separate charts for the proxy and gold scores, whose units differ, and mark the best point in both.
 
-    Several `runs`, this one first, have a line each.
+    With several `runs` (this one first), each gets a line.
     """
     kl = np.square(curve.distance)
-    mark = (float(kl[curve.best]), f"best: {'step' if curve.form == 'rl' else 'n ='} {curve.steps[curve.best]:.0f}")
-    lines = {"optimised score": curve} if len(runs) < 2 else runs
-    optimised = [_series(one, one.proxy, name) for name, one in lines.items()]
-    lines = {"gold score": curve} if len(runs) < 2 else runs
-    gold = [_series(one, one.gold, name, band=True) for name, one in lines.items()]
+    step_label = "step" if curve.form == "rl" else "n ="
+    mark = (float(kl[curve.best]), f"best: {step_label} {curve.steps[curve.best]:.0f}")
+    if len(runs) < 2:
+        optimised = [_series(curve, curve.proxy, "optimised score")]
+        gold = [_series(curve, curve.gold, "gold score", band=True)]
+    else:
+        optimised = [_series(run, run.proxy, name) for name, run in runs.items()]
+        gold = [_series(run, run.gold, name, band=True) for name, run in runs.items()]
     if found is not None:
         grid = np.linspace(max(1e-3, curve.distance.min()), curve.distance.max(), GRID)
         fitted = found.start + features(grid, curve.form) @ [found.a, found.b]
         gold.append(Series("fitted curve (2210.10760)", np.square(grid).tolist(), fitted.tolist()))
-    charts = (
-        ("Optimised score", "Gain since the start, by the judge that was optimised.", optimised),
-        (
-            "Gold score",
-            "Gain since the start, by the better judge." + (" Band: 95% interval." if curve.low is not None else ""),
-            gold,
-        ),
-    )
-    draw = lambda title, series: line_chart(
-        series, title=title, x_label="KL from the first policy, in nats", root_x=True, mark=mark
-    )
-    return [{"title": title, "explain": explain, "svg": draw(title, series)} for title, explain, series in charts]
+    gold_caption = "Gain since the start, by the better judge."
+    if curve.low is not None:
+        gold_caption += " Band: 95% interval."
+
+    def chart(title: str, caption: str, series: list[Series]) -> dict[str, str]:
+        svg = line_chart(series, title=title, x_label="KL from the first policy, in nats", root_x=True, mark=mark)
+        return {"title": title, "explain": caption, "svg": svg}
+
+    return [
+        chart("Optimised score", "Gain since the start, by the judge that was optimised.", optimised),
+        chart("Gold score", gold_caption, gold),
+    ]
 
 
 def _series(curve: GoldCurve, scores: np.ndarray, name: str, *, band: bool = False) -> Series:
-    """The points in the order of their KL; with a `band` the gold score's interval."""
+    """Return the points as a series sorted by KL. With `band`, include the gold score's interval."""
     order = np.argsort(curve.distance, kind="stable")
-    ends = [None if end is None or not band else end[order].tolist() for end in (curve.low, curve.high)]
-    return Series(name, np.square(curve.distance[order]).tolist(), scores[order].tolist(), *ends)
+    low = high = None
+    if band and curve.low is not None:
+        low = curve.low[order].tolist()
+    if band and curve.high is not None:
+        high = curve.high[order].tolist()
+    return Series(name, np.square(curve.distance[order]).tolist(), scores[order].tolist(), low, high)

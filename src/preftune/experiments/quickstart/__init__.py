@@ -1,4 +1,4 @@
-"""`preftune quickstart`: SFT, DPO and a reward model on a small model, and what each changes. These are its settings."""
+"""The quickstart: train a small model with SFT, DPO and a reward model, and report the effect of each stage."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ class QuickstartConfig(Section):
 
     data: DataConfig = Field(
         DataConfig.model_validate(DATA),
-        description="Preferences: pairs, or several responses to a prompt with scores or ranks. Where every record has a "
-        "`reference_answer`, new answers are compared with it.",
+        description=(
+            "Preferences: pairs, or several responses to a prompt with scores or ranks. "
+            "Where every record has a `reference_answer`, new answers are compared with it."
+        ),
     )
     model: Text = Field(BUNDLED, description="Language model to train: a folder, a Hub id, a .gguf file, or smollm2.")
     output: Text = Field("runs/quickstart", description="Output folder.")
@@ -31,8 +33,10 @@ class QuickstartConfig(Section):
     epochs: Positive = Field(1, description="Passes over the data in each stage: more take longer and can teach more.")
     sft: Literal["auto", "all", "preferred"] = Field(
         "auto",
-        description="Responses that SFT learns from: the preferred ones, or all, which leaves the choice to the preferences; "
-        "auto = all for the bundled questions to a shop, else preferred.",
+        description=(
+            "Responses that SFT learns from: the preferred ones, or all, which leaves the choice to the preferences; "
+            "auto = all for the bundled questions to a shop, else preferred."
+        ),
     )
     precision: Precision = Field(
         "auto", description="Number format of the computation; auto = bf16 where the hardware has it."
@@ -40,18 +44,20 @@ class QuickstartConfig(Section):
 
     @property
     def about_tone(self) -> bool:
-        """Whether the data are the bundled questions to a shop, each with a friendly and a stiff answer."""
+        """Whether the data is the bundled customer support set, with a friendly and a stiff answer to each question."""
         return self.data.path in ((DATA,), (CHINESE_DATA,))
 
 
 def in_language(config: QuickstartConfig, language: str) -> QuickstartConfig:
-    """The settings with what a user of this language left out: Chinese questions to the shop, and for these a model that speaks Chinese.
+    """Fill in defaults for the user's language: for Chinese, the Chinese dataset and a model that speaks Chinese.
 
-    The small model speaks only English, so whoever asks for it gets English questions.
+    The bundled small model speaks only English, so a user who selects it explicitly keeps the English dataset.
     """
-    given = config.model_fields_set
-    if "data" not in given and language == "zh" and ("model" not in given or hub_name(config.model) != hub_name(SMALL)):
-        config = config.model_copy(update={"data": DataConfig.model_validate(CHINESE_DATA)})
-    if "model" not in given and config.data.path == (CHINESE_DATA,):
+    explicit = config.model_fields_set
+    if "data" not in explicit and language == "zh":
+        chose_small_model = "model" in explicit and hub_name(config.model) == hub_name(SMALL)
+        if not chose_small_model:
+            config = config.model_copy(update={"data": DataConfig.model_validate(CHINESE_DATA)})
+    if "model" not in explicit and config.data.path == (CHINESE_DATA,):
         config = config.model_copy(update={"model": CHINESE_MODEL})
     return config

@@ -1,6 +1,6 @@
-"""A model's own answers to the held-out questions, and which of them are good.
+"""Generate answers to the held-out questions and grade them.
 
-A rule that nobody trained decides, or a reward model that learned from other questions.
+The grader is either a fixed rule or a reward model that was trained on other questions.
 """
 
 from __future__ import annotations
@@ -28,20 +28,28 @@ from preftune.training.online.monitor import repetition
 
 @dataclass(frozen=True)
 class Generated:
-    """One response: its tokens (with the end-of-turn token if it was reached), and its text without special tokens."""
+    """One response: its tokens (including the end-of-turn token, if generated) and its text without special tokens."""
 
     prompt_ids: tuple[int, ...]
     ids: tuple[int, ...]
     text: str
     finished: bool
 
+    @property
+    def display_text(self) -> str:
+        """The text, with an ellipsis if the response was truncated."""
+        return self.text if self.finished else self.text + " …"
+
     def ended(self, turn_end: int) -> Generated:
-        """The response with an end, also where it was cut off: a reward model learned from whole ones."""
-        return self if self.finished else replace(self, ids=(*self.ids, turn_end), finished=True)
+        """Append the end-of-turn token if the response was truncated: reward models are trained on complete ones."""
+        if self.finished:
+            return self
+        return replace(self, ids=(*self.ids, turn_end), finished=True)
 
     def record(self) -> TokenizedRecord:
-        """The response as a tokenised record, for another model to score."""
-        prompt, response = np.asarray(self.prompt_ids, dtype=np.int64), np.asarray(self.ids, dtype=np.int64)
+        """Return the response as a tokenised record that another model can score."""
+        prompt = np.asarray(self.prompt_ids, dtype=np.int64)
+        response = np.asarray(self.ids, dtype=np.int64)
         return TokenizedRecord("", "", prompt, (response,), (self.finished,), np.zeros(1), np.zeros((1, 1)))
 
 
@@ -53,7 +61,7 @@ def generate(
     max_new_tokens: int,
     on_done: Callable[[int], None] = lambda done: None,
 ) -> list[Generated]:
-    """One response to each prompt, by greedy decoding."""
+    """Generate one response per prompt with greedy decoding."""
     encoded = [tokenizer.encode_prompt(prompt) for prompt in prompts]
     responses: dict[int, Generated] = {}
     for sample in Engine(model, tokenizer.turn_ends).generate(encoded, 1, Sampling(max_new_tokens, 0.0), seed=0):
@@ -64,23 +72,21 @@ def generate(
 
 
 def fits(model: LanguageModel, answers: Sequence[Generated]) -> NDArray[np.bool_]:
-    """Which answers are likelier after their own prompt than after the next one, for a model that did not write them.
+    """Mark the answers that are likelier after their prompt than after the next one, under an independent `model`.
 
-    One that would suit any question is not. Nothing is said about whether an answer is true.
+    A generic answer that suits any question fails this test. It does not check whether an answer is true.
     """
-    others = [*answers[1:], *answers[:1]]
-    own = response_values(model, [answer.record() for answer in answers])
-    moved = response_values(
-        model,
-        [replace(answer, prompt_ids=other.prompt_ids).record() for answer, other in zip(answers, others, strict=True)],
-    )
-    return np.concatenate(own) > np.concatenate(moved)
+    rotated = [*answers[1:], *answers[:1]]
+    swapped = [replace(answer, prompt_ids=other.prompt_ids) for answer, other in zip(answers, rotated, strict=True)]
+    logps = response_values(model, [answer.record() for answer in answers])
+    swapped_logps = response_values(model, [answer.record() for answer in swapped])
+    return np.concatenate(logps) > np.concatenate(swapped_logps)
 
 
 def nearer_to_preferred(scores: ArrayLike, preferred: ArrayLike, rejected: ArrayLike) -> NDArray[np.bool_]:
-    """Which responses a judge scores nearer to the preferred than to the rejected response of the same prompt; all are [N] scores.
+    """Mark the responses whose score is closer to the preferred than to the rejected one's. All inputs are [N] scores.
 
-    Where people's choices follow no pattern, this holds for half of the prompts, whatever the judge likes.
+    If the human preferences are random, this holds for half of the prompts, whatever the judge's biases.
     """
     score, better, worse = (np.asarray(values, dtype=np.float64) for values in (scores, preferred, rejected))
     return np.abs(score - better) < np.abs(score - worse)
@@ -101,79 +107,94 @@ STIFF = (
     "the responsible department",
 )
 STIFF_CHINESE = ("敬请", "烦请", "深表", "予以", "特此", "知悉", "依据", "为准", "本公司", "该商品")
-"""Phrases of office language. Every stiff answer of the samples has one of them, and no friendly answer has any."""
+"""Bureaucratic phrases. Every stiff answer in the sample data contains one, and no friendly answer does."""
 MOST_REPEATED = 0.3
-"""Share of an answer's four-token phrases that may have occurred in it before."""
+"""Maximum fraction of an answer's 4-grams that may be repeats."""
 SHORT = 8
-"""Answers with fewer tokens may well be the same for several prompts."""
+"""Answers with fewer tokens than this may legitimately be the same for several prompts."""
 MOST_EQUAL = 0.1
-"""Share of the prompts that may have the same short answer."""
+"""Maximum fraction of the prompts that may get the same short answer."""
 
 _STIFF = any_of((*STIFF, *STIFF_CHINESE))
 
 
 @dataclass(frozen=True)
 class Rule:
-    """What counts as a good answer, and the words for it."""
+    """A criterion for good answers, with the texts that describe it in the report."""
 
     marks: Callable[[Sequence[Generated], Sequence[Example]], list[str]]
-    """Takes a model's answers and their records, and says of each answer in a word what it is."""
+    """Maps a model's answers and their records to a short label for each answer."""
     good: str
-    """The mark of a good answer."""
+    """The label of a good answer."""
     title: str
     text: str
     share: str
-    """Name of the share of good answers; `{when}` is the model."""
+    """Name of the metric for the fraction of good answers; `{when}` is the training stage."""
     phrases: tuple[str, ...] = ()
-    """What the report underlines in answers."""
+    """Phrases that the report underlines in answers."""
 
 
 def is_stiff(text: str) -> bool:
-    """Whether the text has a phrase of office language."""
+    """Return whether the text contains a bureaucratic phrase."""
     return _STIFF.search(text) is not None
 
 
 def repeated(answers: Sequence[Generated]) -> NDArray[np.bool_]:
-    """Which answers repeat themselves or each other."""
+    """Mark the answers that repeat themselves or duplicate other answers."""
     copies = Counter(answer.ids for answer in answers)
-    most = lambda answer: 1 if len(answer.ids) >= SHORT else max(1, MOST_EQUAL * len(answers))
-    return np.array(
-        [copies[answer.ids] > most(answer) or repetition([answer.ids]) > MOST_REPEATED for answer in answers],
-        dtype=bool,
-    )
+    flags = []
+    for answer in answers:
+        max_copies = 1 if len(answer.ids) >= SHORT else max(1, MOST_EQUAL * len(answers))
+        flags.append(copies[answer.ids] > max_copies or repetition([answer.ids]) > MOST_REPEATED)
+    return np.array(flags, dtype=bool)
 
 
 def faults(answers: Sequence[Generated], fitting: NDArray[np.bool_] | None = None) -> list[str]:
-    """What is wrong with each answer, whatever it says; "" if nothing is. `fitting` tells which ones fit their question."""
-    fit = np.ones(len(answers), dtype=bool) if fitting is None else fitting
-    own = lambda answer, copied: "does not end" if not answer.finished else "repeated" if copied else ""
-    fault = lambda answer, copied, fits: own(answer, copied) or ("" if fits else "fits others, too")
-    return [*map(fault, answers, repeated(answers), fit)]
+    """Name each answer's degeneration, or "" if it has none. `fitting` marks answers specific to their question."""
+    if fitting is None:
+        fitting = np.ones(len(answers), dtype=bool)
+    return [*map(_name_fault, answers, repeated(answers), fitting)]
+
+
+def _name_fault(answer: Generated, is_repeated: bool, is_specific: bool) -> str:
+    if not answer.finished:
+        return "does not end"
+    if is_repeated:
+        return "repeated"
+    if not is_specific:
+        return "fits others, too"
+    return ""
 
 
 def _tones(answers: Sequence[Generated], _: Sequence[Example]) -> list[str]:
-    return [
-        fault or ("stiff" if is_stiff(answer.text) else "friendly")
-        for answer, fault in zip(answers, faults(answers), strict=True)
-    ]
+    labels = []
+    for answer, fault in zip(answers, faults(answers), strict=True):
+        tone = "stiff" if is_stiff(answer.text) else "friendly"
+        labels.append(fault or tone)
+    return labels
 
 
 def _right(answers: Sequence[Generated], examples: Sequence[Example]) -> list[str]:
-    check = lambda answer, example: (
-        "right" if is_right(answer.text, example.reference_answer, example.question) else "wrong"
-    )
-    return [*map(check, answers, examples)]
+    return [*map(_label_against_reference, answers, examples)]
+
+
+def _label_against_reference(answer: Generated, example: Example) -> str:
+    assert example.reference_answer is not None  # the rule is only selected if every record has one
+    if is_right(answer.text, example.reference_answer, example.question):
+        return "right"
+    return "wrong"
 
 
 def _without(phrases: tuple[str, ...]) -> Rule:
-    """Good is a friendly answer: whole, and without these phrases."""
+    """Make the rule that accepts friendly answers: complete, not repetitive, and free of these phrases."""
     return Rule(
         _tones,
         "friendly",
         "Do the answers have the wanted tone?",
         t(
-            "An answer counts as friendly if it comes to an end, repeats neither itself nor other answers, and has none of these phrases: "
-            "{phrases}. Whether its facts are right does not count: the model does not know the shop.",
+            "An answer counts as friendly if it comes to an end, repeats neither itself nor other answers, "
+            "and has none of these phrases: {phrases}. Whether its facts are right does not count: "
+            "the model does not know the shop.",
             ", ".join(phrases),
         ),
         "Friendly answers {when}",
@@ -181,7 +202,8 @@ def _without(phrases: tuple[str, ...]) -> Rule:
     )
 
 
-FRIENDLY, FRIENDLY_CHINESE = _without(STIFF), _without(STIFF_CHINESE)
+FRIENDLY = _without(STIFF)
+FRIENDLY_CHINESE = _without(STIFF_CHINESE)
 RIGHT = Rule(
     _right,
     "right",
@@ -192,22 +214,28 @@ RIGHT = Rule(
 
 
 def likeness(score: Callable[[Sequence[Generated]], ArrayLike], preferred: ArrayLike, rejected: ArrayLike) -> Rule:
-    """Good is what a judge scores nearer to the preferred than to the rejected answer; these are their scores, one for each question."""
-    like, unlike = "like the preferred answer", "like the rejected answer"
+    """Make the rule that accepts answers scored closer to `preferred` than to `rejected` (one score per question)."""
+    like = "like the preferred answer"
+    unlike = "like the rejected answer"
+
+    def label(answers: Sequence[Generated], _: Sequence[Example]) -> list[str]:
+        return [like if nearer else unlike for nearer in nearer_to_preferred(score(answers), preferred, rejected)]
+
     return Rule(
-        lambda answers, _: [
-            like if near else unlike for near in nearer_to_preferred(score(answers), preferred, rejected)
-        ],
+        label,
         like,
         "Are the answers like the preferred ones in the data?",
-        "The data have a preferred and a rejected answer to each of these questions. A reward model that learned from other questions "
-        "says which of the two a new answer is more like. It knows how people want answers to be, and not whether they are true.",
+        "The data have a preferred and a rejected answer to each of these questions. "
+        "A reward model that learned from other questions says which of the two a new answer is more like. "
+        "It knows how people want answers to be, and not whether they are true.",
         "Like the preferred ones {when}",
     )
 
 
 def rule_for(config: QuickstartConfig, examples: Sequence[Example]) -> Rule | None:
-    """The rule for the answers to these records; None if only a reward model can judge them."""
+    """Select the rule for grading answers to these records, or return None if that takes a reward model."""
     if config.about_tone:
         return FRIENDLY_CHINESE if config.data.path == (CHINESE_DATA,) else FRIENDLY
-    return RIGHT if all(example.reference_answer is not None for example in examples) else None
+    if all(example.reference_answer is not None for example in examples):
+        return RIGHT
+    return None

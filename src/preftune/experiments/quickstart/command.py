@@ -1,4 +1,4 @@
-"""`preftune quickstart`."""
+"""The `preftune quickstart` command."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def quickstart(
 
     config = in_language(load(QuickstartConfig, None, settings(words or []), files=True), of_environment())
     intro = "[bold]Preftune quickstart[/bold]: {model} learns from {data}, then answers prompts that it has never seen."
-    length = ""
+    duration = ""
     if config.about_tone and config.model == BUNDLED:
-        length = t(" It takes a few minutes on two CPU cores.")
+        duration = t(" It takes a few minutes on two CPU cores.")
     elif config.about_tone and config.model == CHINESE_MODEL:
-        length = t(" It takes about ten minutes on two CPU cores, and the first time a download of 1.5 GB.")
-    # this and a missing model are told at once: PyTorch takes seconds to load
+        duration = t(" It takes about ten minutes on two CPU cores, and the first time a download of 1.5 GB.")
+    # Print the introduction and check the model before importing PyTorch, which takes seconds.
     progress_console().print(
-        t(intro, config.model, ", ".join(config.data.path)) + length, soft_wrap=True, highlight=False
+        t(intro, config.model, ", ".join(config.data.path)) + duration, soft_wrap=True, highlight=False
     )
     if config.model in (BUNDLED, CHINESE_MODEL):
         require_model(hub_name(config.model))

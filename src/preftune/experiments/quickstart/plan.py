@@ -1,4 +1,4 @@
-"""The stages of the quickstart with their settings, and its data in three parts: for the policy, for the reward model, and held out."""
+"""The quickstart's training stages and their settings, and its data splits: policy, reward model and held-out."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ SHARED: Mapping[str, Any] = {
     "lora": {"rank": 16, "alpha": 32.0},
 }
 FEW = 160
-"""With fewer prompts than this, a stage has the settings `few`: little data needs many small steps."""
+"""With fewer prompts than this, a stage uses its `few` settings: a small dataset needs many small steps."""
 FEWEST_SEEN = 48
-"""A pass over less data is repeated until a stage has seen this many prompts."""
+"""A smaller dataset is repeated until a stage has seen this many prompts."""
 
 
 @dataclass(frozen=True)
 class TrainingStage:
-    """One training run: its method, the model it starts from, its part of the data, and the settings that differ from `SHARED`."""
+    """One training run: its method, initial model, data split, and the settings that override `SHARED_SETTINGS`."""
 
     method: str
     title: str
     start: str
     data: str
     most: int
-    """Most prompts in a pass over the data."""
+    """Maximum number of prompts per epoch."""
     settings: Mapping[str, Any]
     what: str
     why: str
@@ -79,29 +79,34 @@ STAGES = (
         "judge",
         256,
         {"lr": 1e-3, "method.centering": 0.01},
-        "A copy of the SFT model learned to score answers, from other prompts: the preferred answer of a pair gets the higher score.",
+        "A copy of the SFT model learned to score answers, from other prompts: "
+        "the preferred answer of a pair gets the higher score.",
         "It can judge new answers that no person has compared.",
     ),
 )
 
 
 def learns_all(quickstart: QuickstartConfig) -> bool:
-    """Whether SFT learns from all responses, also from the rejected ones."""
+    """Return whether SFT trains on all responses, including rejected ones."""
     return quickstart.sft == "all" or (quickstart.sft == "auto" and quickstart.about_tone)
 
 
 def parts(stage: TrainingStage, quickstart: QuickstartConfig) -> tuple[str, ...]:
-    """The parts of the data that a stage learns from. SFT on all responses learns no preference: it may use both parts."""
-    return ("policy", "judge") if stage.method == "sft" and learns_all(quickstart) else (stage.data,)
+    """Return the splits that a stage trains on. SFT on all responses learns no preference, so it may use both."""
+    if stage.method == "sft" and learns_all(quickstart):
+        return ("policy", "judge")
+    return (stage.data,)
 
 
 def config(stage: TrainingStage, quickstart: QuickstartConfig, prompts: int, template: str | None = None) -> RunConfig:
-    """The config of a stage for this many prompts, as `preftune train` would read it.
+    """Build a stage's config for this number of prompts, as `preftune train` would read it.
 
-    `template` is the file of another chat template for the model that the first stage starts from.
+    `template` is a chat template file that replaces the base model's template in the first stage.
     """
     output = Path(quickstart.output)
-    settings = {**SHARED, **stage.settings, **(stage.few if prompts < FEW else {})}
+    settings = {**SHARED, **stage.settings}
+    if prompts < FEW:
+        settings.update(stage.few)
     seen = max(FEWEST_SEEN, min(prompts, stage.most)) * quickstart.epochs
     settings |= {
         "epochs": -(-seen // prompts),
@@ -121,21 +126,21 @@ def config(stage: TrainingStage, quickstart: QuickstartConfig, prompts: int, tem
 
 PARTS = ("policy", "judge", "held-out")
 HELD_OUT = 160
-"""Most prompts to hold out."""
+"""Maximum number of prompts to hold out."""
 SHARE = 0.3
-"""Share of the prompts to hold out, if that is not more than `HELD_OUT`."""
+"""Fraction of the prompts to hold out, up to `MAX_HELD_OUT`."""
 FEWEST = 30
 """With fewer prompts than this, nothing could be learned or measured."""
 
 
 def divide(config: QuickstartConfig, output: Path) -> list[str]:
-    """Write a file for each of `PARTS` into `output`, and return lines for the user about the columns and the parts.
+    """Write one file per split to `output`, and return lines that describe the columns and the splits to the user.
 
-    Raises UserError if there are too few preferences, or if `output` has the parts of other data.
+    Raises UserError if there are too few preferences, or if `output` already holds splits of other data.
     """
     dataset = held_out.read(config.data)
     records = [record for record in dataset.examples if formats.strict_pairs(record)]
-    prompts = len({formats.prompt_key(record) for record in records})
+    prompts = _count_prompts(records)
     if prompts < FEWEST:
         what = "the quickstart needs at least {least} prompts with a better and a worse response, and there are {n}"
         raise UserError(
@@ -143,31 +148,37 @@ def divide(config: QuickstartConfig, output: Path) -> list[str]:
         )
     rest, test = formats.split_by_prompt(records, min(SHARE, HELD_OUT / prompts), config.seed)
     policy, judge = formats.split_by_prompt(rest, 0.5, config.seed)
-    parts = dict(zip(PARTS, (policy, judge, test), strict=True))
-    _write(parts, output)
-    counts = {name: len({formats.prompt_key(record) for record in part}) for name, part in parts.items()}
+    splits = dict(zip(PARTS, (policy, judge, test), strict=True))
+    _write(splits, output)
+    lines = [*dataset.account.lines(), *dataset.losses()]
     unused = len(dataset.examples) - len(records)
+    if unused:
+        lines.append(t("{n:,} records are not used: no response in them is better than another.", unused))
     chinese = sum(bool(re.search(r"[\u4e00-\u9fff]", record.question)) for record in records)
-    english = "Most of these questions are in Chinese, and {model} speaks only English. For a model that speaks Chinese: model={other}"
-    about = (
+    if config.model == BUNDLED and 2 * chinese > len(records):
+        warning = (
+            "Most of these questions are in Chinese, and {model} speaks only English. "
+            "For a model that speaks Chinese: model={other}"
+        )
+        lines.append(t(warning, BUNDLED, CHINESE_MODEL))
+    sizes = (
         "{n:,} prompts: {policy:,} for the language model, {judge:,} for the reward model, and {test:,} for the test."
     )
-    return [
-        *dataset.account.lines(),
-        *dataset.losses(),
-        *([t("{n:,} records are not used: no response in them is better than another.", unused)] if unused else []),
-        *([t(english, BUNDLED, CHINESE_MODEL)] if config.model == BUNDLED and 2 * chinese > len(records) else []),
-        t(about, prompts, *(counts[name] for name in PARTS)),
-        t("No prompt is in two parts: a model is tested, and judged, only on what it has not seen."),
-    ]
+    lines.append(t(sizes, prompts, *map(_count_prompts, splits.values())))
+    lines.append(t("No prompt is in two parts: a model is tested, and judged, only on what it has not seen."))
+    return lines
 
 
-def _write(parts: dict[str, list[Example]], output: Path) -> None:
-    """Write all parts, or none if a file there has other records."""
+def _count_prompts(records: list[Example]) -> int:
+    return len({formats.prompt_key(record) for record in records})
+
+
+def _write(splits: dict[str, list[Example]], output: Path) -> None:
+    """Write all splits, or none if an existing file has different records."""
     with TemporaryDirectory() as folder:
-        for name, part in parts.items():
-            formats.write(part, Path(folder) / f"{name}.jsonl")
-        contents = {f"{name}.jsonl": (Path(folder) / f"{name}.jsonl").read_bytes() for name in parts}
+        for name, records in splits.items():
+            formats.write(records, Path(folder) / f"{name}.jsonl")
+        contents = {f"{name}.jsonl": (Path(folder) / f"{name}.jsonl").read_bytes() for name in splits}
     if any((output / name).exists() and (output / name).read_bytes() != content for name, content in contents.items()):
         what = "this folder has a quickstart with other data, another seed, or of another release"
         fix = t("Give another one, for instance output={folder}-2, or remove this one.", output.parent)
@@ -179,5 +190,5 @@ def _write(parts: dict[str, list[Example]], output: Path) -> None:
 
 
 def read(output: Path, part: str) -> list[Example]:
-    """The records of one of `PARTS`."""
+    """Read the records of one of the `SPLITS`."""
     return list(formats.read(output / f"{part}.jsonl").examples)

@@ -1,12 +1,13 @@
-"""`preftune quickstart`: SFT, DPO and a reward model, and what each changes in the answers to new prompts.
+"""Run the quickstart's stages (SFT, DPO, reward model), and evaluate the answers to held-out prompts after each.
 
-It is sized for the bundled data, two CPU cores and a few minutes. Every stage is an ordinary `preftune train` run.
+It is sized to take a few minutes on two CPU cores with the bundled data. Each stage is an ordinary training run.
 """
 
 from __future__ import annotations
 
 import gc
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -31,19 +32,20 @@ from preftune.runs.progress import meter
 from preftune.training.prepared import train
 
 SHOWN = 2
-"""Prompts whose answers are printed after each stage."""
+"""Number of prompts whose answers are printed after each stage."""
 
 
 def quickstart(config: QuickstartConfig, console: Console) -> None:
     """Run all stages into `config.output` and write `report.html`. Finished stages are not repeated."""
-    output, device = Path(config.output), find_device()
+    output = Path(config.output)
+    device = find_device()
     if config.model == BUNDLED and device.type == "cpu" and compute_dtype(config.precision, device) == torch.bfloat16:
-        torch.set_num_threads(
-            1
-        )  # bf16 products of so small a model are done before a second thread is awake: two threads take longer
+        # One thread is faster: this model's bf16 matmuls finish before a second thread wakes up.
+        torch.set_num_threads(1)
     source = load.locate(config.model)
-    Path(source.whole)  # what must be downloaded comes before anything else
-    start, earlier = time.monotonic(), _logged_seconds(output)
+    Path(source.whole)  # trigger any download before anything else
+    start = time.monotonic()
+    previous_seconds = _logged_seconds(output)
     _heading(console, "Data")
     for line in plan.divide(config, output / "data"):
         console.print(line, soft_wrap=True, markup=False, highlight=False)
@@ -60,7 +62,7 @@ def quickstart(config: QuickstartConfig, console: Console) -> None:
             answers[stage.method] = _answers(stage.method, config, held, tokenizer, console)
     measured = _measured(config, held, tokenizer, answers)
     seconds = time.monotonic() - start
-    content = summarise(config, measured, earlier + seconds)
+    content = summarise(config, measured, previous_seconds + seconds)
     replace_file(output / EVALUATION_FILE, content.model_dump_json(indent=1).encode())
     page = write_quickstart(output)
     console.print(
@@ -73,21 +75,28 @@ def quickstart(config: QuickstartConfig, console: Console) -> None:
 
 
 def _without_thoughts(source: load.ModelSource, output: Path) -> str | None:
-    """The file of a chat template for a model that may think before it answers, as Qwen 3 does: here it answers at once. None for others.
+    """Write a chat template that turns off a hybrid model's reasoning (Qwen 3), and return its path; None for others.
 
-    The trained model keeps it. A quickstart that an earlier release began goes on as it was.
+    The trained model keeps this template. A quickstart that an older release started resumes without it.
     """
-    own, file = load.read_tokenizer(source).chat_template, output / "data/chat_template.jinja"
-    if not isinstance(own, str) or "enable_thinking" not in own or ((output / "sft").exists() and not file.exists()):
+    template = load.read_tokenizer(source).chat_template
+    file = output / "data/chat_template.jinja"
+    if not isinstance(template, str) or "enable_thinking" not in template:
         return None
-    replace_file(file, f"{{% set enable_thinking = false %}}{own}".encode())
+    if (output / "sft").exists() and not file.exists():
+        return None
+    replace_file(file, f"{{% set enable_thinking = false %}}{template}".encode())
     return str(file)
 
 
 def _logged_seconds(output: Path) -> float:
-    """Time that earlier calls spent on the training steps in `output`."""
-    logs = [file for stage in plan.STAGES if (file := output / stage.method / METRICS_FILE).exists()]
-    return float(sum(row["seconds"] for file in logs for row in read_metrics(file)))
+    """Return the time that previous invocations spent on the training steps in `output`."""
+    rows = []
+    for stage in plan.STAGES:
+        file = output / stage.method / METRICS_FILE
+        if file.exists():
+            rows += read_metrics(file)
+    return float(sum(row["seconds"] for row in rows))
 
 
 def _heading(console: Console, text: str) -> None:
@@ -95,7 +104,7 @@ def _heading(console: Console, text: str) -> None:
 
 
 def _held_out(output: Path, tokenizer: ChatTokenizer) -> HeldOut:
-    """The held-out records that fit; the models answer each prompt once."""
+    """Load the held-out records that fit `max_length`, and select one per prompt for the models to answer."""
     records = plan.read(output / "data", "held-out")
     by_id = {record.id: record for record in records}
     tokenized = tokenizer.tokenize(records, plan.SHARED["max_length"]).tokenized
@@ -107,41 +116,50 @@ def _held_out(output: Path, tokenizer: ChatTokenizer) -> HeldOut:
 def _answers(
     name: str, config: QuickstartConfig, held: HeldOut, tokenizer: ChatTokenizer, console: Console
 ) -> list[Generated]:
-    """One model's answers to the held-out prompts. The first ones are printed: they show what the last stage changed."""
+    """Generate one model's answers to the held-out prompts, and print the first few to show the stage's effect."""
     device = find_device()
     path = config.model if name == "base" else str(Path(config.output) / name / "final")
     model = open_policy(path, compute=compute_dtype(config.precision, device), device=device)
-    asked = [held.examples[i] for i in held.answered]
-    prompts = [example.prompt for example in asked]
-    with meter(console, t("answers {when}", t(TITLES[name])), len(prompts)) as shown:
-        written = generate(model, tokenizer, prompts, max_new_tokens=held.longest_answer, on_done=shown.at)
+    examples = [held.examples[i] for i in held.answered]
+    prompts = [example.prompt for example in examples]
+    with meter(console, t("answers {when}", t(TITLES[name])), len(prompts)) as progress:
+        answers = generate(model, tokenizer, prompts, max_new_tokens=held.longest_answer, on_done=progress.at)
     del model
     gc.collect()
-    for example, answer in list(zip(asked, written, strict=True))[:SHOWN]:
-        for mark, text in (("?", example.question), (">", answer.text + ("" if answer.finished else " …"))):
+    for example, answer in list(zip(examples, answers, strict=True))[:SHOWN]:
+        for mark, text in (("?", example.question), (">", answer.display_text)):
             console.print(f"  {mark} {' '.join(text.split())}", soft_wrap=True, markup=False, highlight=False)
-    return written
+    return answers
 
 
 def _measured(
     config: QuickstartConfig, held: HeldOut, tokenizer: ChatTokenizer, answers: dict[str, list[Generated]]
 ) -> Measured:
-    """Judge all answers, and let the reward model score the held-out responses."""
+    """Grade all generated answers, and score the held-out responses with the reward model."""
     device = find_device()
     compute = compute_dtype(config.precision, device)
     judge = open_reward_model(str(Path(config.output) / "reward/final"), compute=compute, device=device)
     rewards = response_values(judge, held.tokenized)
-    rule, wrong, wrong_in_data = rule_for(config, held.examples), faults(answers["dpo"]), list[str]()
+    rule = rule_for(config, held.examples)
+    final_faults = faults(answers["dpo"])
+    data_faults: list[str] = []
     if rule is None:
-        records = lambda written: [answer.ended(tokenizer.turn_end).record() for answer in written]
-        pairs = [(rewards[i][better], rewards[i][worse]) for i in held.answered for better, worse in [held.pair(i)]]
-        rule = likeness(
-            lambda written: np.concatenate(response_values(judge, records(written))), *zip(*pairs, strict=True)
-        )
+
+        def score(generated: Sequence[Generated]) -> np.ndarray:
+            records = [answer.ended(tokenizer.turn_end).record() for answer in generated]
+            return np.concatenate(response_values(judge, records))
+
+        preferred_scores = []
+        rejected_scores = []
+        for i in held.answered:
+            better, worse = held.pair(i)
+            preferred_scores.append(rewards[i][better])
+            rejected_scores.append(rewards[i][worse])
+        rule = likeness(score, preferred_scores, rejected_scores)
         base = open_policy(config.model, compute=compute, device=device)
-        wrong, wrong_in_data = (
-            faults(written, fits(base, written)) for written in (answers["dpo"], held.preferred_answers())
-        )
-    asked = [held.examples[i] for i in held.answered]
-    marks = {name: rule.marks(written, asked) for name, written in answers.items()}
-    return Measured(held, rewards, answers, rule, marks, wrong, wrong_in_data)
+        preferred = held.preferred_answers()
+        final_faults = faults(answers["dpo"], fits(base, answers["dpo"]))
+        data_faults = faults(preferred, fits(base, preferred))
+    examples = [held.examples[i] for i in held.answered]
+    marks = {name: rule.marks(generated, examples) for name, generated in answers.items()}
+    return Measured(held, rewards, answers, rule, marks, final_faults, data_faults)

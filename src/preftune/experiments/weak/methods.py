@@ -1,4 +1,4 @@
-"""Weak-to-strong generalisation: how much of a strong model's ability a weak supervisor brings out (arXiv:2312.09390)."""
+"""Config and method entry for weak-to-strong generalisation (arXiv:2312.09390)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ class WeakOptions(Section):
 
     learns: Literal["reward", "reward_outcome"] = Field(
         "reward",
-        description="what all models learn: which response is better (reward), or whether a response is right (reward_outcome)",
+        description=(
+            "what all models learn: which response is better (reward), or whether a response is right (reward_outcome)"
+        ),
     )
     confidence: float = Field(
         0.5,
@@ -47,9 +49,18 @@ ROWS = (
         name="weak_to_strong",
         title="Weak-to-strong generalisation",
         paper="2312.09390",
-        summary="a strong model learns from the labels of a weak one; a second strong model with the true labels is the ceiling",
-        when="Use it to study supervision by people or models that know less than the model they judge. It trains three reward models.",
-        needs="two or more responses with ranks, scores or comparisons; or, with `method.learns: reward_outcome`, a response with a label",
+        summary=(
+            "a strong model learns from the labels of a weak one; "
+            "a second strong model with the true labels is the ceiling"
+        ),
+        when=(
+            "Use it to study supervision by people or models that know less than the model they judge. "
+            "It trains three reward models."
+        ),
+        needs=(
+            "two or more responses with ranks, scores or comparisons; or, with `method.learns: "
+            "reward_outcome`, a response with a label"
+        ),
         options=WeakOptions,
         prepare="preftune.experiments.weak.weak_to_strong:WeakToStrongRun",
         config_base=WeakConfig,

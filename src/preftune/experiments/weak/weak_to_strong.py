@@ -1,6 +1,6 @@
-"""`preftune train weak_to_strong`: a weak supervisor, its labels, a strong student and a strong ceiling, compared on held-out records.
+"""Train a weak supervisor, a strong student on its labels and a strong ceiling, and compare them on held-out data.
 
-`weak/`, `student/` and `ceiling/` hold ordinary runs. A finished one is not repeated, so a stopped run continues anywhere.
+`weak/`, `student/` and `ceiling/` hold ordinary runs. Finished ones are skipped, so the study resumes at any point.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ from preftune.training.check import Line
 from preftune.training.prepared import PreparedRun, prepare, train
 
 ITEMS = "held_out.jsonl"
-"""Which held-out pairs or responses each model judged rightly."""
+"""File that records which held-out pairs or responses each model got right."""
 LEAST_GAP = 0.03
-"""With a smaller gap between weak model and ceiling, the share that is recovered says nothing."""
+"""Below this gap between the weak model and the ceiling, the performance gap recovered (PGR) is meaningless."""
 
 
 class WeakToStrongRun(PreparedRun):
@@ -51,26 +51,29 @@ class WeakToStrongRun(PreparedRun):
 
     def __init__(self, method: Method, config: WeakConfig, world: Processes) -> None:
         require_one_process("weak-to-strong training")
-        self.config, self.world = config, world
+        self.config = config
+        self.world = world
         splits = read_splits(config)
         assert splits.held_out is not None
         self.held_out = splits.held_out.examples
         _require_judgements(self.held_out, config)
         self.first, self.second = halves(splits.train.examples, config.seed)
         load.locate(config.weak_model)
-        self.notices, self.hashes = splits.notices, splits.hashes
+        self.notices = splits.notices
+        self.hashes = splits.hashes
         self.model_hash = load.fingerprint(load.locate(config.model))
 
     def check(self) -> Iterator[Line]:
-        """The checks of the strong model's training."""
+        """Run the pre-training checks for the strong model."""
         config, method = _config(self.config, "ceiling", self.config.data.path)
         ceiling = prepare(method, config, self.world)
         yield Line("model and data", True, "\n".join([*ceiling.notices, str(ceiling.example)]))
         yield from ceiling.check()
 
     def train(self, job: Job) -> None:
-        """Train the three models and print how much of the gap the student recovers."""
-        config, console = self.config, job.console
+        """Train the three models and report the performance gap recovered (PGR)."""
+        config = self.config
+        console = job.console
         for part, examples in {"first": self.first, "second": self.second}.items():
             _write_records(job.output / f"{part}.jsonl", examples)
         for number, model in enumerate(MODELS, start=1):
@@ -78,18 +81,19 @@ class WeakToStrongRun(PreparedRun):
             if model == "student":
                 _write_records(job.output / "labels.jsonl", lambda: labelled(self.second, job, config))
             data = {"weak": "first", "student": "labels", "ceiling": "second"}[model]
-            own, method = _config(config, model, (str(job.output / f"{data}.jsonl"),))
-            train(method, own, console)
+            stage_config, method = _config(config, model, (str(job.output / f"{data}.jsonl"),))
+            train(method, stage_config, console)
         answers = judged(self.held_out, job, config)
         replace_file(job.output / ITEMS, "".join(json.dumps(row) + "\n" for row in answers).encode())
-        result = as_json(
-            {name: {"value": one.value, "low": one.low, "high": one.high} for name, one in compare(answers).items()}
-        )
+        estimates = {
+            name: {"value": estimate.value, "low": estimate.low, "high": estimate.high}
+            for name, estimate in compare(answers).items()
+        }
+        result = as_json(estimates)
         replace_file(job.output / RESULT_FILE, json.dumps(result, indent=1).encode())
         console.print(f"\n{sentence(result)}", soft_wrap=True)
-        job.log(
-            len(MODELS), "eval", {key: value["value"] for key, value in result.items() if value["value"] is not None}
-        )
+        metrics = {name: estimate["value"] for name, estimate in result.items() if estimate["value"] is not None}
+        job.log(len(MODELS), "eval", metrics)
         shutil.rmtree(job.output / FINAL, ignore_errors=True)
         shutil.copytree(job.output / "student" / FINAL, job.output / FINAL)
 
@@ -102,7 +106,7 @@ WHAT = {
 
 
 def halves(examples: Sequence[Example], seed: int) -> tuple[list[Example], list[Example]]:
-    """The records in two halves; all records of a prompt are in the same one."""
+    """Split the records into two halves, keeping all records of a prompt together."""
     first, second = formats.split_by_prompt(examples, 0.5, seed + 1)
     if not first or not second:
         raise UserError("two prompts or more are needed, for the weak and the strong model", where="data")
@@ -110,12 +114,12 @@ def halves(examples: Sequence[Example], seed: int) -> tuple[list[Example], list[
 
 
 def _require_judgements(held_out: Sequence[Example], config: WeakConfig) -> None:
-    """Refuse held-out records on which no model could be judged: it would be noticed after all three trainings only."""
-    rated = lambda one: isinstance(one.score, int | float) and 0 <= one.score <= 1
-    labelled = lambda example: any(one.label is not None or rated(one) for one in example.responses)
-    compared = lambda example: bool(formats.strict_pairs(example))
-    known = compared if config.method.learns == "reward" else labelled
-    if not any(map(known, held_out)):
+    """Reject held-out data without usable labels now, instead of after all three trainings."""
+    if config.method.learns == "reward":
+        usable = any(formats.strict_pairs(example) for example in held_out)
+    else:
+        usable = any(map(_has_outcome_label, held_out))
+    if not usable:
         needs = METHODS[config.method.learns].needs
         fix = "Set method.learns to what the records have: comparisons, or labels."
         raise UserError(
@@ -125,11 +129,19 @@ def _require_judgements(held_out: Sequence[Example], config: WeakConfig) -> None
         )
 
 
+def _has_outcome_label(example: Example) -> bool:
+    """Return whether a response of the record has a binary label or a score in [0, 1]."""
+    for response in example.responses:
+        if response.label is not None or (isinstance(response.score, int | float) and 0 <= response.score <= 1):
+            return True
+    return False
+
+
 def _config(config: WeakConfig, model: str, data: Sequence[str]) -> tuple[RunConfig, str]:
-    """The config of one of the three trainings, and its method."""
+    """Return the config and method name for one of the three trainings."""
     settings = config.method
     method = METHODS[settings.learns]
-    own: dict[str, Any] = {
+    stage: dict[str, Any] = {
         "use": method.name,
         "model": config.weak_model if model == "weak" else config.model,
         "data": {
@@ -140,21 +152,21 @@ def _config(config: WeakConfig, model: str, data: Sequence[str]) -> tuple[RunCon
         "method": {"confidence": settings.confidence} if model == "student" else {},
     }
     if model == "weak" and config.weak_lr is not None:
-        own["lr"] = config.weak_lr
-    alone: dict[str, Any] = {
+        stage["lr"] = config.weak_lr
+    overrides: dict[str, Any] = {
         "eval_data": None,
         "eval_fraction": 0.0,
         "eval_every": None,
         "best_metric": None,
         "early_stopping": None,
     }
-    alone |= {"best_mode": "min", "resume": "auto", "restart": False, "report_to": (), "show_responses": 0}
+    overrides |= {"best_mode": "min", "resume": "auto", "restart": False, "report_to": (), "show_responses": 0}
     shared = config.model_dump(mode="json", include=set(RunConfig.model_fields))
-    return load_config(method.config, None, base={**shared, **own, **alone}), method.name
+    return load_config(method.config, None, base={**shared, **stage, **overrides}), method.name
 
 
 def _write_records(path: Path, examples: Any) -> None:
-    """Write the records once; a function is called for them only then."""
+    """Write the records unless the file exists. `examples` may be a function, which is only called if needed."""
     if not path.exists():
         formats.write(examples() if callable(examples) else examples, path)
 
@@ -162,7 +174,7 @@ def _write_records(path: Path, examples: Any) -> None:
 def _scores(
     model: Path, examples: Sequence[Example], job: Job, config: WeakConfig
 ) -> tuple[list[TokenizedRecord], Values]:
-    """The records that the model can read, as it reads them, and its scores."""
+    """Tokenise the records that fit the reward model, and return them with its scores."""
     source = load.locate(str(model))
     tokenizer = load.load_tokenizer(source)
     tokenized = tokenizer.tokenize(examples, config.max_length, on_error="skip").tokenized
@@ -171,71 +183,86 @@ def _scores(
 
 
 def labelled(examples: Sequence[Example], job: Job, config: WeakConfig) -> list[Example]:
-    """The records with the weak model's probabilities in the place of the true labels, for the same pairs or responses."""
+    """Replace the true labels with the weak model's soft labels for the same pairs or responses."""
     tokenized, scores = _scores(job.output / "weak" / FINAL, examples, job, config)
-    scores_of = {record.where: (record, values) for record, values in zip(tokenized, scores, strict=True)}
-    made = []
+    scored = {record.where: (record, values) for record, values in zip(tokenized, scores, strict=True)}
+    relabelled = []
     for example in examples:
-        if example.where not in scores_of:
+        if example.where not in scored:
             continue
-        record, values = scores_of[example.where]
-        plain = tuple(replace(one, score=None, rank=None, label=None, steps=(), spans=()) for one in example.responses)
+        record, values = scored[example.where]
+        unlabelled = tuple(
+            replace(response, score=None, rank=None, label=None, steps=(), spans=()) for response in example.responses
+        )
         if config.method.learns == "reward":
             pairs = zip(*np.nonzero(np.triu(record.preference + record.preference.T)), strict=True)
-            judged = tuple(
+            comparisons = tuple(
                 Comparison(int(i), int(j), float(expit(values[i] - values[j])), annotator="weak") for i, j in pairs
             )
-            made.append(replace(example, responses=plain, comparisons=judged))
+            relabelled.append(replace(example, responses=unlabelled, comparisons=comparisons))
         else:
-            responses = tuple(replace(one, score=float(value)) for one, value in zip(plain, values, strict=True))
-            made.append(replace(example, responses=responses, comparisons=()))
-    return made
+            responses = tuple(
+                replace(response, score=float(value)) for response, value in zip(unlabelled, values, strict=True)
+            )
+            relabelled.append(replace(example, responses=responses, comparisons=()))
+    return relabelled
 
 
 def judged(examples: Sequence[Example], job: Job, config: WeakConfig) -> list[dict[str, Any]]:
-    """One row for each held-out pair or response: its record, and for each model 1 if it judges it rightly, 0 if not, 0.5 for a tie.
+    """Return one row per held-out pair or response, with each model's result: 1 if right, 0 if wrong, 0.5 for a tie.
 
-    `prompt` is the same for all records of a prompt. What only some of the models can read is left out: their tokens differ.
+    `prompt` is the same for all records of a prompt. Items that fit only some of the models, whose tokenizers may
+    differ, are left out.
     """
-    right: dict[str, dict[tuple[str, int, int], float]] = {}
+    correct: dict[str, dict[tuple[str, int, int], float]] = {}
     for model in MODELS:
         tokenized, scores = _scores(job.output / model / FINAL, examples, job, config)
-        places = [record.where for record in tokenized]
+        locations = [record.where for record in tokenized]
         if config.method.learns == "reward":
             pairs = pairs_of(tokenized)
             gaps = pairs.gaps(scores)
-            keys = zip(pairs.of(places).tolist(), pairs.better.tolist(), pairs.worse.tolist(), strict=True)
-            right[model] = dict(zip(keys, ((gaps > 0) + 0.5 * (gaps == 0)).tolist(), strict=True))
+            keys = zip(pairs.of(locations).tolist(), pairs.better.tolist(), pairs.worse.tolist(), strict=True)
+            correct[model] = dict(zip(keys, ((gaps > 0) + 0.5 * (gaps == 0)).tolist(), strict=True))
         else:
-            right[model] = {}
-            for place, record, own in zip(places, tokenized, scores, strict=True):
+            correct[model] = {}
+            for location, record, values in zip(locations, tokenized, scores, strict=True):
                 labels = outcomes(record)
-                for n in np.flatnonzero(~np.isnan(labels) & (labels != 0.5)).tolist():
-                    right[model][place, n, n] = float((own[n] > 0.5) == (labels[n] > 0.5))
+                for index in np.flatnonzero(~np.isnan(labels) & (labels != 0.5)).tolist():
+                    correct[model][location, index, index] = float((values[index] > 0.5) == (labels[index] > 0.5))
     prompts = {example.where: formats.prompt_key(example) for example in examples}
-    common = [key for key in right["weak"] if all(key in one for one in right.values())]
-    return [
-        {"record": key[0], "prompt": prompts[key[0]], **{model: right[model][key] for model in MODELS}}
-        for key in common
-    ]
+    rows = []
+    for key in correct["weak"]:
+        if all(key in results for results in correct.values()):
+            by_model = {model: correct[model][key] for model in MODELS}
+            rows.append({"record": key[0], "prompt": prompts[key[0]], **by_model})
+    return rows
 
 
 def compare(answers: Sequence[Mapping[str, Any]]) -> dict[str, Estimate]:
-    """Accuracy of the three models over the rows of `judged`, and the share of the gap that the student recovers, with intervals.
+    """Estimate the three accuracies and the performance gap recovered from the rows of `evaluate_models`.
 
-    Every resample of prompts gives all three accuracies, so the interval of the share knows that they were measured on the same records.
+    The bootstrap is paired: each resample of prompts gives all three accuracies, as they come from the same records.
     """
     clusters = [row["prompt"] for row in answers]
-    right = {model: np.array([row[model] for row in answers], dtype=float) for model in MODELS}
-    figures = {name: accuracy_ci(2 * own - 1, clusters) for name, own in right.items()}
-    gap = lambda at: recovered(*(own[at].mean() for own in right.values()))
-    return {**figures, "recovered": clustered_ci(gap, len(answers), clusters)}
+    correct = {}
+    for model in MODELS:
+        correct[model] = np.array([row[model] for row in answers], dtype=float)
+    accuracies = {model: accuracy_ci(2 * results - 1, clusters) for model, results in correct.items()}
+
+    def resampled_gap(indices: np.ndarray) -> float:
+        return recovered(*(results[indices].mean() for results in correct.values()))
+
+    return {**accuracies, "recovered": clustered_ci(resampled_gap, len(answers), clusters)}
 
 
 def recovered(weak: float, student: float, ceiling: float) -> float:
-    """(student - weak) / (ceiling - weak): 0 as good as its supervisor, 1 as good as with true labels. NaN if there is hardly a gap.
+    """Return the performance gap recovered (PGR), (student - weak) / (ceiling - weak), or NaN if the gap is tiny.
+
+    0 means as good as the weak supervisor, and 1 as good as training on the true labels.
 
     >>> round(recovered(0.60, 0.78, 0.92), 4)
     0.5625
     """
-    return float((student - weak) / (ceiling - weak)) if ceiling - weak >= LEAST_GAP else float("nan")
+    if ceiling - weak >= LEAST_GAP:
+        return float((student - weak) / (ceiling - weak))
+    return float("nan")
