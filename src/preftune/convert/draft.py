@@ -16,8 +16,6 @@ from preftune.methods import find
 
 _CHANGES_IF_OFF = ("shuffle", "shuffle_dataset", "apply_chat_template", "use_chat_template", "do_sample")
 """Settings that are on by default, so that turning them off has an effect."""
-Rule: TypeAlias = "Callable[[Draft], Any]"
-"""Computes one of our values, or a (value, comment) pair, from the source settings. None if they do not set it."""
 
 
 def named(word: str, hub: str) -> str:
@@ -256,6 +254,10 @@ class Draft:
                 if name not in self.left:
                     carried[name] = key
         return carried
+
+
+Rule: TypeAlias = Callable[[Draft], Any]
+"""Computes one of our values, or a (value, comment) pair, from the source settings. None if they do not set it."""
 
 
 def _is_within(key: str, section: str) -> bool:
