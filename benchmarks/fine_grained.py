@@ -11,7 +11,6 @@ import random
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -23,7 +22,7 @@ from benchmarks.seeds import LongStudy, SeededStudy
 from preftune.data.records import Example, Message, Response, SpanLabel
 from recipes import adverts
 
-# --- what must be seen, written before the run --------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 GAIN = 0.0
 """The mean gold score on new prompts after PPO with fine-grained rewards must be higher than with one reward, with a 95% interval over
@@ -158,11 +157,4 @@ def verdict(seeds: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
     }
 
 
-def write(results: Sequence[Mapping[str, Any]], docs: Path) -> Path:
-    """Write the page."""
-    from benchmarks import steps_page
-
-    return steps_page.write_fine_grained(results, docs)
-
-
-STUDY = LongStudy(Study, "fine-grained", SEEDS, verdict, write)
+STUDY = LongStudy(Study, "fine-grained", SEEDS, verdict)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ import matplotlib as mpl
 import numpy as np
 from matplotlib.figure import Figure
 
+from benchmarks.common import ROOT
 from benchmarks.images import BESIDE, BETAS, DRAWN, GAIN, VALIDITY, WIN_RATE, mean
 from benchmarks.learning_page import interval
 from benchmarks.study_page import MET, fill, svg, wrapped
@@ -55,7 +57,7 @@ def text(found: Mapping[str, Any]) -> str:
             wrapped(
                 f"{len(found['dpo'])} seeds, each with 1000 new pairs of small pictures. {DRAWN} pictures are drawn before and "
                 "after the training from the same noise, and a program compares their colours: a warmer one wins. In the win rate a tie "
-                "counts half. In brackets: 95% interval over seeds (Student's t)."
+                "counts half. In parentheses: 95% interval over seeds (Student's t)."
             ),
             "\n".join(rows),
             f"![Colours before and after, and the effect of beta]({FIGURE})",
@@ -63,12 +65,12 @@ def text(found: Mapping[str, Any]) -> str:
                 f"The win rate is higher than that of fine-tuning by {_difference(found, 'dpo')} with the chosen `beta`, and by "
                 f"{_difference(found, 'beside')} with {BESIDE}."
             ),
-            "Criterion for Diffusion-DPO, written before the run:",
+            "Criteria for Diffusion-DPO:",
             lines,
             wrapped(
                 f"`beta` was chosen with the pairs of another seed. Win rates there, by `beta`: {tried}. {_how_chosen(found)} "
                 "A program judges these pictures; the study says nothing about people's taste in real images. "
-                f"All runs but that of the first model took {seconds / 60:.0f} minutes of processor time."
+                f"All runs but that of the first model took {seconds / 60:.0f} minutes of CPU time."
             ),
         ]
     )
@@ -116,3 +118,9 @@ def figure(found: Mapping[str, Any]) -> str:
         for axes in (colours, betas):
             axes.grid(axis="y")
         return svg(drawing)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--output", type=Path, default=ROOT / "runs" / "images", help="folder of the results")
+    print(write(parser.parse_args().output, ROOT / "docs" / "studies"))

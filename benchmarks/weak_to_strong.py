@@ -21,7 +21,7 @@ from preftune.experiments.weak.weak_to_strong import ITEMS, LEAST_GAP, MODELS
 from preftune.runs.durable import replace_file
 from recipes import critiques
 
-# --- what must be seen, written before the run -------------------------------------------------------------------------------
+# --- success criteria: report any later change on the study's page ------------------------------------------------------
 
 ABOVE_ZERO = 2
 """For at least this many of the weak sizes, the student without the confidence loss must recover more than 0% of the gap: the whole 95%
@@ -108,13 +108,6 @@ def verdict(found: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     return {"sizes": sizes, "passed": len(sizes) >= ABOVE_ZERO}
 
 
-def write(results: Sequence[Mapping[str, Any]], docs: Path) -> Path:
-    """Write the page."""
-    from benchmarks import weak_to_strong_page
-
-    return weak_to_strong_page.write(results, docs)
-
-
 STUDY = LongStudy(
-    Study, "weak-to-strong-study", SEEDS, lambda results: {"the student recovers a part of the gap": verdict(results)["passed"]}, write
+    Study, "weak-to-strong-study", SEEDS, lambda results: {"the student recovers a part of the gap": verdict(results)["passed"]}
 )
