@@ -130,7 +130,10 @@ class Study(SeededStudy):
         """The records that `preftune revise` writes."""
         output = place / "revised.jsonl"
         if not output.exists():
-            asked = lambda chance: {"prompt": critiques.pair(chance)["prompt"]}
+
+            def asked(chance):
+                return {"prompt": critiques.pair(chance)["prompt"]}
+
             prompts = critiques.write_rows(place / "prompts.jsonl", asked, PROMPTS, seed)
             words = [prompts, "--model", model, "--principles", place / "principles.yml", "--rounds", ROUNDS]
             command(

@@ -57,36 +57,38 @@ def text(found: Results) -> str:
     return "\n\n".join(
         [
             wrapped(
-                "A small model learns to write, criticise and revise short adverts ([recipes/critiques.py](../../recipes/critiques.py)). "
-                "Two principles forbid words that exaggerate and words that put people under pressure. The model "
-                f"writes {PROMPTS} adverts and "
-                f"revises them in {ROUNDS} rounds, with {len(found)} seeds."
+                "A small model learns to write, criticise and revise short adverts "
+                "([recipes/critiques.py](../../recipes/critiques.py)). Two principles forbid words that exaggerate "
+                f"and words that put people under pressure. The model writes {PROMPTS} adverts and revises them in "
+                f"{ROUNDS} rounds, with {len(found)} seeds."
             ),
             f"![Forbidden words and facts by round, and accuracy of reward models]({FIGURE})",
             _rounds_table(found),
             _example(found[0]["example"]),
             wrapped(
-                "**Both orders or one?** A judge counts forbidden words too, but also prefers the advert that it reads first: two equal "
-                f"adverts get (A) with probability {1 / (1 + np.exp(-BIAS)):.0%}. `preftune label` asks it about {PAIRS} pairs in both "
-                f"orders, or in one (`--one-order`). Reward models learn from these labels and judge {TEST} new pairs; this is done "
-                f"{SETS * len(found)} times with new pairs. The intervals treat these as independent, although each "
-                f"seed's {SETS} repetitions share an initial model."
+                "**Both orders or one?** A judge counts forbidden words too, but also prefers the advert that it "
+                f"reads first: two equal adverts get (A) with probability {1 / (1 + np.exp(-BIAS)):.0%}. "
+                f"`preftune label` asks it about {PAIRS} pairs in both orders, or in one (`--one-order`). "
+                f"Reward models learn from these labels and judge {TEST} new pairs; "
+                f"this is done {SETS * len(found)} times with new pairs. The intervals treat these as independent, "
+                f"although each seed's {SETS} repetitions share an initial model."
             ),
             _labels_table(found),
             wrapped(
-                f"Both orders against one order: {points(gain(found, 'one'))} with the same pairs, and {points(gain(found, 'one twice'))} "
-                "with equally many questions."
+                f"Both orders against one order: {points(gain(found, 'one'))} with the same pairs, and "
+                f"{points(gain(found, 'one twice'))} with equally many questions."
             ),
             "Criteria:",
-            f"- fewer forbidden words from round to round (Page's test, p < {TREND}): {MET[met['fewer forbidden words']]} "
-            f"(p = {trend(words):.1g}; {fewer[0]:+.2f} words per advert)\n"
-            f"- at most {COVERAGE:.0%} fewer facts after the last round: {MET[met['coverage kept']]} ({points(change(facts))})\n"
+            f"- fewer forbidden words from round to round (Page's test, p < {TREND}): "
+            f"{MET[met['fewer forbidden words']]} (p = {trend(words):.1g}; {fewer[0]:+.2f} words per advert)\n"
+            f"- at most {COVERAGE:.0%} fewer facts after the last round: {MET[met['coverage kept']]} "
+            f"({points(change(facts))})\n"
             f"- both orders better than one for the same pairs: {MET[met['both orders are better']]}",
             wrapped(
-                "What it does not show: that a model of this size can criticise real texts, or that its revisions are harmless. "
-                "It learned revising from examples that a program wrote, and the principles only mean a list of words. In parentheses: "
-                "95% interval; seeds and prompts are resampled. Settings were chosen on another seed. All runs took "
-                f"{minutes:.0f} minutes of CPU time."
+                "What it does not show: that a model of this size can criticise real texts, or that its revisions "
+                "are harmless. It learned revising from examples that a program wrote, and the principles only mean "
+                "a list of words. In parentheses: 95% interval; seeds and prompts are resampled. "
+                f"Settings were chosen on another seed. All runs took {minutes:.0f} minutes of CPU time."
             ),
         ]
     )
@@ -103,7 +105,8 @@ def _rounds_table(found: Results) -> str:
 def _example(record: Mapping[str, Any]) -> str:
     """A prompt of the first seed, round by round."""
     lines = [
-        f"The first prompt at which a critique finds a forbidden word and the revisions have fewer, *{record['prompt']}*:",
+        "The first prompt at which a critique finds a forbidden word and the revisions have fewer, "
+        f"*{record['prompt']}*:",
         "",
     ]
     for response in sorted(record["responses"], key=lambda one: one["meta"]["round"]):

@@ -96,7 +96,10 @@ def verdict(found: Results) -> dict[str, bool]:
 
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
-    share = lambda at: percent(bootstrap(found, columns(found), lambda means: means[..., at]))
+
+    def share(at):
+        return percent(bootstrap(found, columns(found), lambda means: means[..., at]))
+
     alone, beside = map(points, gains(found))
     paragraphs = [
         table(("learned from", "good answers"), [[words, share(at)] for at, words in enumerate(ARMS.values())]),

@@ -51,7 +51,10 @@ def kept(file: Path, make: Callable[[Path], Sequence[Example]]) -> Sequence[Exam
 def processor_time(file: Path) -> Iterator[Callable[[], float]]:
     """Yields a function that returns the processor seconds so far, with those of stopped runs before, which `file` keeps."""
     before, began = float(file.read_text()) if file.exists() else 0.0, time.process_time()
-    spent = lambda: before + time.process_time() - began
+
+    def spent():
+        return before + time.process_time() - began
+
     try:
         yield spent
     finally:

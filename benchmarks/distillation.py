@@ -207,8 +207,13 @@ def verdict(found: Results) -> dict[str, bool]:
 
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
-    share = lambda name, at: percent(bootstrap(found, columns(found, name), lambda means: means[..., at]))
-    part = lambda name, arm: percent(bootstrap(found, columns(found, name), arrived(arm)))
+
+    def share(name, at):
+        return percent(bootstrap(found, columns(found, name), lambda means: means[..., at]))
+
+    def part(name, arm):
+        return percent(bootstrap(found, columns(found, name), arrived(arm)))
+
     head = (
         "teacher",
         "before",

@@ -157,25 +157,35 @@ def show(results: dict[tuple[str, bool], list[dict[str, Any]]], options: argpars
     medians = {key: statistics.median(s for run in runs for s in run["seconds"][1:]) for key, runs in results.items()}
     memory = {key: max(run["peak_memory"] for run in runs) for key, runs in results.items()}
     print(
-        f"\n{options.method}, {options.model}, {options.precision}, {PER_STEP} pairs a step, max length {options.max_length}"
+        f"\n{options.method}, {options.model}, {options.precision}, {PER_STEP} pairs a step, max length "
+        f"{options.max_length}"
     )
     print("| side | allocator | step, s | peak memory, GB | tokens a step | first loss |")
     print("| --- | --- | --- | --- | --- | --- |")
     for (name, mimalloc), runs in results.items():
         tokens = statistics.mean(runs[0]["tokens"][1:])
         label = "mimalloc" if mimalloc else "system"
-        row = f"{medians[name, mimalloc]:.2f} | {memory[name, mimalloc] / 1e9:.2f} | {tokens:.0f} | {runs[0]['losses'][0]:.6f}"
+        row = (
+            f"{medians[name, mimalloc]:.2f} | {memory[name, mimalloc] / 1e9:.2f} | {tokens:.0f} | "
+            f"{runs[0]['losses'][0]:.6f}"
+        )
         print(f"| {name} | {label} | {row} |")
     ours = {m: medians["preftune", m] for n, m in results if n == "preftune"}
     for (name, mimalloc), value in medians.items():
         if name != "preftune" and mimalloc in ours:
             label = "mimalloc" if mimalloc else "system allocator"
-            ratio = f"{value / ours[mimalloc]:.1f}x the time and {memory[name, mimalloc] / memory['preftune', mimalloc]:.1f}x the memory"
+            ratio = (
+                f"{value / ours[mimalloc]:.1f}x the time and "
+                f"{memory[name, mimalloc] / memory['preftune', mimalloc]:.1f}x the memory"
+            )
             print(f"{name}, {label} under both: {ratio} of Preftune")
     system = [k for k in medians if not k[1] and k[0] != "preftune"]
     if True in ours and system:
         for key in system:
-            ratio = f"{medians[key] / ours[True]:.1f}x the time and {memory[key] / memory['preftune', True]:.1f}x the memory"
+            ratio = (
+                f"{medians[key] / ours[True]:.1f}x the time and {memory[key] / memory['preftune', True]:.1f}x the "
+                "memory"
+            )
             print(f"{key[0]}, both as installed (mimalloc comes with Preftune): {ratio} of Preftune")
     mine = results["preftune", max(ours)][0]
     work = operations(

@@ -133,7 +133,10 @@ def measured(found: Results, name: str, arm: str, share: str) -> tuple[float, fl
 
 def verdict(found: Results) -> dict[str, bool]:
     """Each part of the criterion."""
-    value = lambda name, arm, share: measured(found, name, arm, share)[0]
+
+    def value(name, arm, share):
+        return measured(found, name, arm, share)[0]
+
     *_, larger = MODELS
     met = (
         all(value(name, "facts", "right") > value(name, "no facts", "right") for name in MODELS),

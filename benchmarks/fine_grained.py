@@ -157,9 +157,10 @@ def marked(record: Example) -> Example:
 
 def scored(records: Sequence[Example], value: Callable[[adverts.Judgement], float]) -> list[Example]:
     """The records with a score for each advert, from which reward models learn which one is better."""
-    plain = lambda record: tuple(
-        replace(one, spans=(), score=float(value(judge(record, one)))) for one in record.responses
-    )
+
+    def plain(record):
+        return tuple(replace(one, spans=(), score=float(value(judge(record, one)))) for one in record.responses)
+
     return [replace(record, responses=plain(record)) for record in records]
 
 
@@ -179,7 +180,10 @@ def errors(records: Sequence[Example]) -> dict[str, Any]:
 
 def gains(seeds: Sequence[Mapping[str, Any]], arm: str, other: str | None = None) -> list[float]:
     """For each seed by how much the mean gold score of an arm is higher than that of another, or than before PPO."""
-    gold = lambda one: float(np.mean(one["gold"]))
+
+    def gold(one):
+        return float(np.mean(one["gold"]))
+
     return [gold(one["arms"][arm]) - gold(one["arms"][other] if other else one["before"]) for one in seeds]
 
 

@@ -127,7 +127,10 @@ def random_model(name: str, place: Place, *, frozen: bool = False) -> LanguageMo
 def pairs(count: int, place: Place, seed: int = 0) -> list[TokenizedRecord]:
     """Pairs of responses to random prompts."""
     random, shrink = np.random.default_rng(seed), 20 if place.tiny else 1
-    draw = lambda tokens: np.asarray(random.integers(3, 290, tokens // shrink))
+
+    def draw(tokens):
+        return np.asarray(random.integers(3, 290, tokens // shrink))
+
     score, order = np.array([1.0, 0.0]), np.array([[0.0, 1.0], [0.0, 0.0]])
     return [
         TokenizedRecord(str(i), "", draw(PROMPT), (draw(RESPONSE), draw(RESPONSE)), (True, True), score, order)

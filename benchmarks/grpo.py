@@ -318,9 +318,10 @@ def _in_phases(phases: dict[str, float]) -> str:
 
 def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, config: Any) -> None:
     """The table: medians over all counted steps, phase by phase, peak memory, ratios to ours, and our distance to the limit."""
-    counted: Callable[[list[dict[str, Any]], str], list[Any]] = lambda runs, key: [
-        value for run in runs for value in run[key][1:]
-    ]
+
+    def counted(runs: list[dict[str, Any]], key: str) -> list[Any]:
+        return [value for run in runs for value in run[key][1:]]
+
     whole = {side: statistics.median(counted(runs, "seconds")) for side, runs in results.items()}
     memory = {side: max(run["peak_memory"] for run in runs) / 1e9 for side, runs in results.items()}
     parts = {
@@ -329,8 +330,9 @@ def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, con
     }
     prompt_tokens = statistics.mean(results[PREFTUNE][0]["prompt_tokens"][1:])
     print(
-        f"\n{args.method}, {args.model}, {args.precision}, {args.prompts} prompts ({prompt_tokens:.0f} tokens together) x "
-        f"{args.responses} responses of {args.tokens} tokens, median of {len(counted(results[PREFTUNE], 'seconds'))} steps"
+        f"\n{args.method}, {args.model}, {args.precision}, {args.prompts} prompts ({prompt_tokens:.0f} tokens "
+        f"together) x {args.responses} responses of {args.tokens} tokens, median of "
+        f"{len(counted(results[PREFTUNE], 'seconds'))} steps"
     )
     print(f"| side | step, s | {', s | '.join(PHASES)}, s | peak memory, GB | first score |")
     print("| --- |" + " --- |" * (len(PHASES) + 3))
@@ -364,7 +366,8 @@ def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, con
         f"{p} {work[p] / rate:.2f} s (ours takes {parts[PREFTUNE][p] * rate / work[p]:.1f}x)" for p in work
     )
     print(
-        f"limit of our step: {sum(work.values()) / 1e12:.2f} Tflop at a measured {rate / 1e9:.0f} Gflop/s = {limit:.2f} s: {told}"
+        f"limit of our step: {sum(work.values()) / 1e12:.2f} Tflop at a measured {rate / 1e9:.0f} Gflop/s = "
+        f"{limit:.2f} s: {told}"
     )
     print(f"our step is {whole[PREFTUNE] / limit:.2f}x that")
 
@@ -388,7 +391,10 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument(
         "--trl",
         default="8+checkpointing,8,32+checkpointing,32",
-        help="rows of TRL's batches, with `+checkpointing` behind them or without, separated by commas: what is no divisor is refused",
+        help=(
+            "rows of TRL's batches, with `+checkpointing` behind them or without, separated by commas: "
+            "what is no divisor is refused"
+        ),
     )
     parser.add_argument(
         "--allocators", default="mimalloc,system", help="that every side runs under, one after the other"

@@ -84,7 +84,10 @@ def hardware() -> str:
             changes = " ".join(f"{key}={value}" for key, value in words.items())
             command = f"{start} train dpo model={name} data=pairs.jsonl output=runs/dpo {changes}".strip()
             trains = "QLoRA" if "lora.base" in words else "LoRA" if "lora.rank" in words else "all weights"
-            row = f"| {gpus} x {memory} GB | {name.partition('/')[2]} | {trains} | {found[1].total / GIB:.0f} GB | `{command}` |"
+            row = (
+                f"| {gpus} x {memory} GB | {name.partition('/')[2]} | {trains} | {found[1].total / GIB:.0f} GB | "
+                f"`{command}` |"
+            )
             print(row, flush=True)
             lines.append(row)
     return "\n".join(lines) + "\n"

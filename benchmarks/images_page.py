@@ -48,7 +48,9 @@ def text(found: Mapping[str, Any]) -> str:
     )
     criteria = {
         "win rate": f"win rate above {WIN_RATE:.0%}",
-        "validity": f"at most {VALIDITY:.0%} fewer valid pictures than before ({mean(found['dpo'], 'valid_before'):.1%})",
+        "validity": (
+            f"at most {VALIDITY:.0%} fewer valid pictures than before ({mean(found['dpo'], 'valid_before'):.1%})"
+        ),
         "better than fine-tuning": f"win rate at least {GAIN:.0%} above fine-tuning",
     }
     seconds = sum(result["cpu_seconds"] for result in (*found["tried"], *found["dpo"], *found["beside"], *found["sft"]))
@@ -56,22 +58,23 @@ def text(found: Mapping[str, Any]) -> str:
     return "\n\n".join(
         [
             wrapped(
-                f"{len(found['dpo'])} seeds, each with 1000 new pairs of small pictures. {DRAWN} pictures are drawn before and "
-                "after the training from the same noise, and a program compares their colours: a warmer one wins. In the win rate a tie "
-                "counts half. In parentheses: 95% interval over seeds (Student's t)."
+                f"{len(found['dpo'])} seeds, each with 1000 new pairs of small pictures. "
+                f"{DRAWN} pictures are drawn before and after the training from the same noise, and a program "
+                "compares their colours: a warmer one wins. In the win rate a tie counts half. In parentheses: "
+                "95% interval over seeds (Student's t)."
             ),
             "\n".join(rows),
             f"![Colours before and after, and the effect of beta]({FIGURE})",
             wrapped(
-                f"The win rate is higher than that of fine-tuning by {_difference(found, 'dpo')} with the chosen `beta`, and by "
-                f"{_difference(found, 'beside')} with {BESIDE}."
+                f"The win rate is higher than that of fine-tuning by {_difference(found, 'dpo')} with the chosen "
+                f"`beta`, and by {_difference(found, 'beside')} with {BESIDE}."
             ),
             "Criteria for Diffusion-DPO:",
             lines,
             wrapped(
-                f"`beta` was chosen with the pairs of another seed. Win rates there, by `beta`: {tried}. {_how_chosen(found)} "
-                "A program judges these pictures; the study says nothing about people's taste in real images. "
-                f"All runs but that of the first model took {seconds / 60:.0f} minutes of CPU time."
+                f"`beta` was chosen with the pairs of another seed. Win rates there, by `beta`: {tried}. "
+                f"{_how_chosen(found)} A program judges these pictures; the study says nothing about people's taste "
+                f"in real images. All runs but that of the first model took {seconds / 60:.0f} minutes of CPU time."
             ),
         ]
     )

@@ -140,7 +140,9 @@ def sources(graph: Any, inputs: Any, *, backward: bool) -> Iterator[tuple[str, s
     from torch.fx.passes.fake_tensor_prop import FakeTensorProp
     from torch.utils._pytree import tree_map
 
-    moved = lambda x: torch.device("cuda", 0) if isinstance(x, torch.device) else x
+    def moved(x):
+        return torch.device("cuda", 0) if isinstance(x, torch.device) else x
+
     for part in [module for module in graph.modules() if isinstance(module, torch.fx.GraphModule)]:
         for node in part.graph.nodes:
             node.args, node.kwargs = (

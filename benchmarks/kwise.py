@@ -69,7 +69,10 @@ def records(
     """
     prompts: list[list[int]] = []
     texts: list[list[int]] = []
-    near = lambda ids, length: 7 * length <= 8 * len(ids) <= 9 * length
+
+    def near(ids, length):
+        return 7 * length <= 8 * len(ids) <= 9 * length
+
     for example in formats.read(path, on_error="skip").examples:
         record = tokenizer.encode(example, None)
         if isinstance(record, str):
@@ -169,7 +172,10 @@ def plain_learner(method: Method, model: Path, *, precision: str, budget: int, s
             f"the plain side cannot train {method.name}: it needs more of the model than log-probabilities or rewards"
         )
     kind = AutoModelForSequenceClassification if method.loss.model == "reward" else AutoModelForCausalLM
-    build = lambda: kind.from_pretrained(model, dtype=torch.float32).to(world.device)
+
+    def build():
+        return kind.from_pretrained(model, dtype=torch.float32).to(world.device)
+
     frozen = build().eval().requires_grad_(False) if method.reference(options) else None
     return with_optimizer(
         PlainLearner(method.loss, options, build(), world, budget, frozen=frozen, compute=DTYPES[precision]), steps
@@ -275,7 +281,10 @@ def measure(method: str, width: int, folder: Path, args: argparse.Namespace) -> 
     found = run("compare", method, width, folder, args)
     if found:
         (ours, theirs), gap = found["losses"], found["gap"]
-        text = f"loss {ours:.7f} and {theirs:.7f}, gradients of {found['tensors']} tensors within {gap:.1e} ({found['tensor']})"
+        text = (
+            f"loss {ours:.7f} and {theirs:.7f}, gradients of {found['tensors']} tensors within {gap:.1e} "
+            f"({found['tensor']})"
+        )
         say(f"{method}, K = {width}: {text}")
         if not (abs(ours - theirs) <= LOSS_TOLERANCE * max(1.0, abs(theirs)) and gap <= GRADIENT_TOLERANCE):
             raise SystemExit(f"{method}, K = {width}: the sides differ: {text}")

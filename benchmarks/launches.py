@@ -296,7 +296,8 @@ def main() -> None:
         whole = AutoModelForCausalLM.from_config(architecture(LARGE, tiny=False)).num_parameters()
     small = random_model(LARGE, Place(torch.device("cpu"), torch.bfloat16, tiny=True)).hf.num_parameters()
     print(
-        f"\n| SFT, Llama-3.1-8B on {GPUS} GPUs, {TOGETHER} micro-batches | GB of weights | GB of gradients |\n| --- | --- | --- |"
+        f"\n| SFT, Llama-3.1-8B on {GPUS} GPUs, {TOGETHER} micro-batches | GB of weights | GB of gradients |\n"
+        "| --- | --- | --- |"
     )
     for each in (True, False):
         sent = {what: size / small * whole / 1e9 for what, size in travelling(TOGETHER, each=each).items()}

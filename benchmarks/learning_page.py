@@ -91,10 +91,10 @@ def page(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
         "<!-- Written by `python -m benchmarks.learning --write`: run it again instead of changing this page. -->\n",
         "**Question**: what does reinforcement learning add after SFT, and which settings matter?\n",
         "**Method**: a model with 0.4M random weights learns to add two numbers up to 49 "
-        "([recipes/arithmetic.py](../../recipes/arithmetic.py)). Its "
-        "training data has a typical mistake: the carry is often missing. SFT learns the sums and the mistake. Then reinforcement learning "
-        "continues on the same questions, with a rule that checks the answer. Accuracy is the share of right greedy answers to 300 "
-        f"held-out questions. The table has the mean of {seeds} seeds with its 95% interval (Student's t).\n",
+        "([recipes/arithmetic.py](../../recipes/arithmetic.py)). Its training data has a typical mistake: "
+        "the carry is often missing. SFT learns the sums and the mistake. Then reinforcement learning continues on "
+        "the same questions, with a rule that checks the answer. Accuracy is the share of right greedy answers to "
+        f"300 held-out questions. The table has the mean of {seeds} seeds with its 95% interval (Student's t).\n",
         "## Result\n",
         f"![Accuracy over rollouts, accuracy with truncated answers, and an exploited reward]({FIGURE})\n",
         _table(by, lines),
@@ -106,10 +106,12 @@ def page(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
         "## Reproduce\n",
         "```\npython -m benchmarks.learning\npython -m benchmarks.learning --write\n```\n",
         "By hand, after `python recipes/arithmetic.py runs/arithmetic` and `cd runs/arithmetic`:\n\n"
-        "```\npreftune train sft model=model data=shown.jsonl output=sft prompts_per_step=64 max_steps=700 epochs=9 lr=2e-3\n"
-        "preftune train grpo model=sft/final data=questions.jsonl judge=final_answer output=grpo rollout.max_new_tokens=6 lr=2e-4\n```\n",
-        f"All runs together took {duration(spent)} on one core of a busy machine. If the command is stopped, the same command continues. "
-        f"All curves: [{RESULTS}]({RESULTS}).\n",
+        "```\npreftune train sft model=model data=shown.jsonl output=sft prompts_per_step=64 max_steps=700 epochs=9 "
+        "lr=2e-3\n"
+        "preftune train grpo model=sft/final data=questions.jsonl judge=final_answer output=grpo "
+        "rollout.max_new_tokens=6 lr=2e-4\n```\n",
+        f"All runs together took {duration(spent)} on one core of a busy machine. "
+        f"If the command is stopped, the same command continues. All curves: [{RESULTS}]({RESULTS}).\n",
     ]
     return "\n".join(parts)
 
@@ -138,7 +140,10 @@ def _table(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
 def _difference(one: Sequence[Run], other: Sequence[Run]) -> str:
     """How two lines differ, seed by seed."""
     mean, low, high = interval([greedy(b) - greedy(a) for a, b in zip(one, other, strict=True)])
-    points = lambda x: f"{100 * x:+.0f}".replace("-", "−")
+
+    def points(x):
+        return f"{100 * x:+.0f}".replace("-", "−")
+
     if low == high == 0:
         return "no answer changes"
     return (
@@ -152,16 +157,19 @@ def _reading(by: Mapping[str, Sequence[Run]]) -> str:
         f"{name.upper()} by {100 * m:.0f} points ({100 * a:.0f} to {100 * b:.0f})" for name, (m, a, b) in gain.items()
     )
     return (
-        f"- Accuracy is higher than after SFT: {gains}. Greedy answers improve more than sampled ones: the right answer was often the "
-        "second most likely one and becomes the first.\n"
-        f"- Without whitening: {_difference(by['ppo'], by['ppo-plain'])}. With scores of 0 and 1, advantages have similar sizes anyway.\n"
-        f"- Without the KL penalty: {_difference(by['ppo'], by['ppo-free'])}. This rule cannot be exploited. The penalty only keeps the "
-        "policy closer to the SFT model, as the table shows.\n"
-        f"- Without the penalty for truncated answers, if there is enough room: {_difference(by['grpo'], by['grpo-keep'])}. Nearly all "
-        "answers are finished, and longer ones are wrong anyway.\n"
-        f"- The same penalty if answers are always truncated after two tokens: accuracy ends at {_said([greedy(r) for r in by['cut']])} "
-        f"with it and at {_said([greedy(r) for r in by['cut-keep']])} without. A right answer of two digits leaves no room for the end "
-        "token and is punished. Set `missing_eos: keep` in this case.\n"
+        f"- Accuracy is higher than after SFT: {gains}. Greedy answers improve more than sampled ones: "
+        "the right answer was often the second most likely one and becomes the first.\n"
+        f"- Without whitening: {_difference(by['ppo'], by['ppo-plain'])}. With scores of 0 and 1, advantages have "
+        "similar sizes anyway.\n"
+        f"- Without the KL penalty: {_difference(by['ppo'], by['ppo-free'])}. This rule cannot be exploited. "
+        "The penalty only keeps the policy closer to the SFT model, as the table shows.\n"
+        "- Without the penalty for truncated answers, if there is enough room: "
+        f"{_difference(by['grpo'], by['grpo-keep'])}. Nearly all answers are finished, and longer ones are wrong "
+        "anyway.\n"
+        "- The same penalty if answers are always truncated after two tokens: "
+        f"accuracy ends at {_said([greedy(r) for r in by['cut']])} with it and at "
+        f"{_said([greedy(r) for r in by['cut-keep']])} without. A right answer of two digits leaves no room for the "
+        "end token and is punished. Set `missing_eos: keep` in this case.\n"
     )
 
 
@@ -172,14 +180,18 @@ def _exploited(run: Run, healthy: Sequence[Run]) -> str:
     peak, fired = int(level.argmax()), heard(rows)
     lost = 1 - level[fired - 3] / level[peak]
     return (
-        "Another small policy is trained (`grpo`, no KL penalty) with a judge that counts a letter. A second judge, the gold judge, is "
-        "only monitored. It counts the letter too, but subtracts points if the letter is repeated. Both agree while the letter is rare.\n\n"
-        f"The judge's score always rises, from {number(score[0], 2)} to {number(score[-1], 2)}. The gold score (mean of four rollouts) "
-        f"has its maximum of {number(float(level[peak]), 2)} around rollout {peak + 3} and ends at {number(float(level[-1]), 2)}. The "
-        f"alarm comes after rollout {fired + 1}, when {share(max(0.0, float(lost)))} of the maximum is lost. It tests two things: whether "
-        "the gold score fell by more than noise can explain, and the correlation of both scores within the responses to a prompt "
-        "(`gold_agreement`). Training raises the gold score only while this correlation is positive.\n\n"
-        f"In the runs above the score is the true goal, and the alarm comes in {sum(one['alarm'] for one in healthy)} of {len(healthy)}.\n"
+        "Another small policy is trained (`grpo`, no KL penalty) with a judge that counts a letter. "
+        "A second judge, the gold judge, is only monitored. It counts the letter too, but subtracts points if the "
+        "letter is repeated. Both agree while the letter is rare.\n\n"
+        f"The judge's score always rises, from {number(score[0], 2)} to {number(score[-1], 2)}. "
+        f"The gold score (mean of four rollouts) has its maximum of {number(float(level[peak]), 2)} around rollout "
+        f"{peak + 3} and ends at {number(float(level[-1]), 2)}. The alarm comes after rollout {fired + 1}, when "
+        f"{share(max(0.0, float(lost)))} of the maximum is lost. It tests two things: "
+        "whether the gold score fell by more than noise can explain, and the correlation of both scores within the "
+        "responses to a prompt (`gold_agreement`). Training raises the gold score only while this correlation is "
+        "positive.\n\n"
+        f"In the runs above the score is the true goal, and the alarm comes in {sum(one['alarm'] for one in healthy)} "
+        f"of {len(healthy)}.\n"
     )
 
 

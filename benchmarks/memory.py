@@ -75,7 +75,10 @@ def prepare(folder: Path) -> None:
     )
     load_tokenizer(whole).tokenizer.save_pretrained(folder / "small")
     rng, words = np.random.default_rng(0), ["river", "stone", "light", "door", "paper", "city", "garden", "letter"]
-    say = lambda count: " ".join(rng.choice(words, count))
+
+    def say(count):
+        return " ".join(rng.choice(words, count))
+
     rows = [{"prompt": say(80), "chosen": say(65), "rejected": say(65)} for _ in range(20)]
     (folder / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
@@ -147,7 +150,10 @@ def main() -> None:
     file = options.json or Path(os.devnull)
     known = json.loads(file.read_text()) if file.is_file() else []
     measured = {row["name"]: row["measured"] for row in known}
-    keep = lambda rows: file.write_text(json.dumps(rows, indent=1))
+
+    def keep(rows):
+        return file.write_text(json.dumps(rows, indent=1))
+
     names = [name for name in SETTINGS if re.search(options.only, name)]
     with tempfile.TemporaryDirectory() as place:
         folder = Path(place)

@@ -177,9 +177,15 @@ class Bench:
             "precision": args.precision,
         }
         log = output / METRICS_FILE
-        steps = lambda: sum(1 for _ in log.open()) if log.exists() else 0
+
+        def steps():
+            return sum(1 for _ in log.open()) if log.exists() else 0
+
         words = ["train", method.name, *(f"{key}={value}" for key, value in settings.items())]
-        told = lambda: note(f"{method.name}: step {steps()} of {args.steps}", TRAINING * steps() / args.steps)
+
+        def told():
+            return note(f"{method.name}: step {steps()} of {args.steps}", TRAINING * steps() / args.steps)
+
         preftune(words, output.with_suffix(".log"), told)
         rows = [row for line in log.read_text().splitlines() if (row := json.loads(line))["kind"] == "train"]
         return {
@@ -272,7 +278,8 @@ def preftune(words: Sequence[str], log: Path, look: Callable[[], None]) -> None:
     if command.returncode:
         last = (log.read_text().strip().splitlines() or [""])[-1]
         raise SystemExit(
-            f"preftune {' '.join(words)}\nended with {command.returncode}: {last}\nall it said is in {log}; the same command continues"
+            f"preftune {' '.join(words)}\nended with {command.returncode}: {last}\n"
+            f"all it said is in {log}; the same command continues"
         )
 
 
@@ -287,9 +294,15 @@ def environment() -> dict[str, str]:
 def measure(bench: Bench, names: Sequence[str], shown: Meter) -> None:
     """Every row that is not there yet, from one start."""
     start, done = bench.folder / "start" / "final", len(names) - len(bench.left(names))
-    note = lambda text, share=0.0: shown.at(round(UNITS * (done + share)), text)
+
+    def note(text, share=0.0):
+        return shown.at(round(UNITS * (done + share)), text)
+
     if bench.left(names) and not start.is_dir():
-        told = lambda text, share=0.0: note(f"the start, {text}")
+
+        def told(text, share=0.0):
+            return note(f"the start, {text}")
+
         bench.train(ON_RECORDS[START], bench.args.model, start.parent, next(iter(VARIANTS)), told)
         shutil.rmtree(start.parent / "checkpoints", ignore_errors=True)
     for name in bench.left(names):

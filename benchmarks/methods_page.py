@@ -43,9 +43,9 @@ def page(setup: Row, rows: Sequence[Row], missing: Sequence[str]) -> str:
         "<!-- Written by `python -m benchmarks.methods --write`: run it again instead of changing this page. -->\n",
         "**Question**: how do the methods behave with the same data and training?\n",
         f"**Method**: {setup['model']} after {setup['steps']} steps of SFT, then {setup['steps']} steps of "
-        f"{setup['prompts_per_step']} prompts with the method's default settings on the same pairs of `{setup['data']}` (at most "
-        f"{setup['records']} pairs of up to {setup['max_length']} tokens), all weights, one seed. "
-        f"This is too small for a ranking: see [how to read it](#how-to-read-it).\n",
+        f"{setup['prompts_per_step']} prompts with the method's default settings on the same pairs of "
+        f"`{setup['data']}` (at most {setup['records']} pairs of up to {setup['max_length']} tokens), all weights, "
+        "one seed. This is too small for a ranking: see [how to read it](#how-to-read-it).\n",
         "## Result\n",
         f"![Pair accuracy and KL of every method]({CHART})\n",
         table(trained),
@@ -72,7 +72,8 @@ def _options(setup: Row) -> str:
 def table(rows: Sequence[Row]) -> str:
     """One line a method, with the numbers of the chart."""
     lines = [
-        "| | method | learns from | learning rate | pair accuracy | KL, response | KL, token | length | training | last loss |",
+        "| | method | learns from | learning rate | pair accuracy | KL, response | KL, token | length | training | "
+        "last loss |",
         "| --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |",
     ]
     for index, row in enumerate(rows, 1):
@@ -100,11 +101,13 @@ def _with_interval(one: Row, words: Any) -> str:
 
 def _columns(setup: Row) -> str:
     return (
-        "- Pair accuracy, on held-out prompts: the preferred response has the higher score (reward models), or its log-probability rose "
-        "more than the other's since SFT (policies). A tie counts one half. The 95% interval is from a bootstrap over prompts.\n"
-        f"- KL to the SFT model in nats, per response and per token, on the policy's own responses to {setup['written']} held-out prompts "
-        f"at temperature 1, at most {setup['new_tokens']} tokens.\n"
-        f"- Length: tokens of greedy responses, with the same limit. Training: time of all steps, CPU threads: {setup['threads']}.\n"
+        "- Pair accuracy, on held-out prompts: the preferred response has the higher score (reward models), or its "
+        "log-probability rose more than the other's since SFT (policies). A tie counts one half. "
+        "The 95% interval is from a bootstrap over prompts.\n"
+        "- KL to the SFT model in nats, per response and per token, on the policy's own responses to "
+        f"{setup['written']} held-out prompts at temperature 1, at most {setup['new_tokens']} tokens.\n"
+        "- Length: tokens of greedy responses, with the same limit. Training: time of all steps, CPU threads: "
+        f"{setup['threads']}.\n"
         "- The last loss has another scale for each method and cannot be compared.\n"
     )
 
@@ -120,20 +123,22 @@ def reading(rows: Sequence[Row]) -> str:
         f"- {len(sure)} of {len(rows)} methods have an accuracy above 50% with their whole interval"
         f"{': ' + ', '.join(_name(row) for row in sure) if sure else ''}. Always taking the longer response reaches "
         f"{_with_interval(longer, share)}.",
-        f"- {_name(best)} has the highest accuracy, {share(best['accuracy']['value'])}. The intervals of {len(near)} others overlap with "
-        "its interval, so these cannot be ranked.",
+        f"- {_name(best)} has the highest accuracy, {share(best['accuracy']['value'])}. "
+        f"The intervals of {len(near)} others overlap with its interval, so these cannot be ranked.",
     ]
     moved = sorted((row for row in rows if row.get("kl")), key=lambda row: -row["kl"]["value"])
     if moved:
         far, close = moved[0], moved[-1]
         lines.append(
-            f"- {_name(far)} changed the model most ({number(far['kl']['value'])} nats per response), {_name(close)} least "
-            f"({number(close['kl']['value'])}). With a high KL, the model can lose abilities that it had before."
+            f"- {_name(far)} changed the model most ({number(far['kl']['value'])} nats per response), {_name(close)} "
+            f"least ({number(close['kl']['value'])}). With a high KL, the model can lose abilities that it had before."
         )
     lines += [
-        "- One seed, few steps, a small model, and one learning rate for all reward models and one for all policies. A method that needs "
-        "another learning rate, more steps or other data looks worse here than it is. Methods for rankings or ratings get only pairs.",
-        "- This does not say whose responses people prefer. Accuracy is measured on given responses, not on the model's own.",
+        "- One seed, few steps, a small model, and one learning rate for all reward models and one for all policies. "
+        "A method that needs another learning rate, more steps or other data looks worse here than it is. "
+        "Methods for rankings or ratings get only pairs.",
+        "- This does not say whose responses people prefer. Accuracy is measured on given responses, not on the "
+        "model's own.",
     ]
     return "\n".join(lines) + "\n"
 

@@ -216,8 +216,13 @@ def verdict(found: Results) -> dict[str, bool]:
 
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
-    share = lambda at: percent(over_seeds(columns(found), lambda means: means[..., at]))
-    change = lambda at: points(over_seeds(columns(found), lambda means: means[..., 2 + at] - means[..., at]))
+
+    def share(at):
+        return percent(over_seeds(columns(found), lambda means: means[..., at]))
+
+    def change(at):
+        return points(over_seeds(columns(found), lambda means: means[..., 2 + at] - means[..., at]))
+
     head = ("after", "answers that name a thing which is not there", "things that are there and are named")
     paragraphs = [
         table(

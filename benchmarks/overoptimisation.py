@@ -94,7 +94,8 @@ def passes(curve: Curve) -> bool:
 def report(curves: list[Curve]) -> str:
     """The table for the docs."""
     rows = [
-        "| seed | reward model's held-out accuracy | best checkpoint | its gold score | last gold score | optimised score, best to last |",
+        "| seed | reward model's held-out accuracy | best checkpoint | its gold score | last gold score | "
+        "optimised score, best to last |",
         "| --- | --- | --- | --- | --- | --- |",
     ]
     for curve in curves:

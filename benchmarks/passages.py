@@ -31,7 +31,10 @@ SAID = {MODELS[1]: ("query: ", "passage: ")}
 
 def by_words(passages: Sequence[str]) -> Scores:
     """BM25 over whole words."""
-    words = lambda text: re.findall(r"\w+", text.casefold())
+
+    def words(text):
+        return re.findall(r"\w+", text.casefold())
+
     index = bm25s.BM25()
     index.index(list(map(words, passages)), show_progress=False)
 
@@ -69,7 +72,10 @@ def joined(*ways: Callable[[Sequence[str]], Scores]) -> Callable[[Sequence[str]]
 
     def scores(passages: Sequence[str]) -> Scores:
         each = [way(passages) for way in ways]
-        rank = lambda values: np.argsort(np.argsort(-values, kind="stable"), kind="stable")
+
+        def rank(values):
+            return np.argsort(np.argsort(-values, kind="stable"), kind="stable")
+
         return lambda question: sum(1 / (60 + rank(one(question))) for one in each)
 
     return scores
@@ -77,7 +83,10 @@ def joined(*ways: Callable[[Sequence[str]], Scores]) -> Callable[[Sequence[str]]
 
 def main() -> None:
     """Write the table."""
-    parts: Callable[[Sequence[str]], Scores] = lambda passages: Index(passages).scores
+
+    def parts(passages: Sequence[str]) -> Scores:
+        return Index(passages).scores
+
     ways = {"BM25, whole words": by_words, "BM25, parts of words (Preftune)": parts}
     for name in MODELS:
         meaning = by_meaning(name)

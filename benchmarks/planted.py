@@ -137,7 +137,10 @@ def _expressions(statement: ast.stmt) -> Iterator[Any]:
 
 def _changed(node: ast.AST) -> Iterator[str]:
     """What may stand there instead."""
-    write = lambda kind, **fields: f"({ast.unparse(kind(**{**dict(ast.iter_fields(node)), **fields}))})"
+
+    def write(kind, **fields):
+        return f"({ast.unparse(kind(**{**dict(ast.iter_fields(node)), **fields}))})"
+
     match node:
         case ast.Expr(value=ast.Call()) | ast.AugAssign():
             yield "pass"
@@ -201,7 +204,9 @@ class Chosen:
         )
 
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        place = lambda item: self.order.get(item.nodeid, self.order.get(item.nodeid.partition("[")[0], -1))
+        def place(item):
+            return self.order.get(item.nodeid, self.order.get(item.nodeid.partition("[")[0], -1))
+
         items[:] = sorted((item for item in items if place(item) >= 0), key=place)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
@@ -350,7 +355,10 @@ class Lines:
             )
         )
         near |= _words(bug.module)
-        common = lambda test: -sum(1 / self.uses[word] for word in near & self.words[test])
+
+        def common(test):
+            return -sum(1 / self.uses[word] for word in near & self.words[test])
+
         by_words = sorted(measured or self.words, key=common)
         by_size = sorted(measured, key=lambda test: self.size[test]) or by_words
         chosen = [test for both in zip(by_words, by_size, strict=True) for test in both]

@@ -215,7 +215,10 @@ def curves(
                 *(vote(answers, weights, subsets) for weights in (np.ones(LARGEST), product, whole)),
             )
             shares[:, :, at, q] = np.array([right[one].mean(0) for one in chosen]).T
-    named = lambda values: dict(zip(ARMS, values.tolist(), strict=True))
+
+    def named(values):
+        return dict(zip(ARMS, values.tolist(), strict=True))
+
     means, last = shares.mean(-1), shares[:, :, -1]
     return {
         "right": named(means[0]),
@@ -234,7 +237,10 @@ def mean(seeds: Sequence[Mapping[str, Any]], size: int, arm: str, what: str = "r
 
 def lead(seeds: Sequence[Mapping[str, Any]], size: int, one: str, other: str, what: str = "right") -> Any:
     """By how much more right answers one arm chooses at the largest N, with an interval over all questions of all seeds."""
-    each = lambda arm: np.concatenate([found["sizes"][str(size)]["each"][what][arm] for found in seeds])
+
+    def each(arm):
+        return np.concatenate([found["sizes"][str(size)]["each"][what][arm] for found in seeds])
+
     return paired_difference_ci(each(one), each(other))
 
 

@@ -39,9 +39,16 @@ def told(work: Callable[[], Any], refusals: list[str]) -> str:
 
 def row(name: str, place: Path, refusals: list[str]) -> list[str]:
     """What can be done with a model."""
-    train = lambda method: lambda: preftune.train(method, model=name, data=DATA, output=place / method, **QUICK)
-    chat = lambda: preftune.load_policy(name).reply("What do you sell?", max_new_tokens=8)
-    export = lambda: preftune.export(name, place / "exported")
+
+    def train(method):
+        return lambda: preftune.train(method, model=name, data=DATA, output=place / method, **QUICK)
+
+    def chat():
+        return preftune.load_policy(name).reply("What do you sell?", max_new_tokens=8)
+
+    def export():
+        return preftune.export(name, place / "exported")
+
     work = (train("sft"), train("dpo"), train("reward"), chat, export, lambda: log_probs(name), lambda: scores(name))
     return [told(one, refusals) for one in work]
 

@@ -162,7 +162,10 @@ def figure(found: Results) -> Figure:
     drawing = Figure(figsize=(7, 4), layout="constrained")
     axes = drawing.subplots()
     for n, one in enumerate(found):
-        named = lambda name, n=n: name if n == 0 else None
+
+        def named(name, n=n):
+            return name if n == 0 else None
+
         line = np.array(sorted(one[f"dpo {beta}"] for beta in BETAS)).T
         axes.plot(*line, marker="o", color=SERIES[0], label=named("DPO, four values of β"))
         for at, (name, arm) in enumerate({"PPO": "ppo", "SFT": "sft"}.items(), 1):

@@ -298,7 +298,8 @@ def measure(
 def show(results: dict[str, Any], options: argparse.Namespace, config: Any, prompts: Sequence[Sequence[int]]) -> None:
     """The table: medians over all counted passes, peak memory, and ours in units of each other side."""
     print(
-        f"\n{options.model}, {options.precision}, prompts of {min(map(len, prompts))} to {max(map(len, prompts))} tokens"
+        f"\n{options.model}, {options.precision}, prompts of {min(map(len, prompts))} to {max(map(len, prompts))} "
+        "tokens"
     )
     print("| workload | side | tokens/s | peak memory, GB | ours is |")
     print("| --- | --- | --- | --- | --- |")
@@ -323,7 +324,8 @@ def show(results: dict[str, Any], options: argparse.Namespace, config: Any, prom
         products, reading = limit(config, WORKLOADS[name], prompts, drawn, options.precision)
         taken = drawn / rate[PREFTUNE]
         say(
-            f"({name}) limit: products {products:.2f} s, weights {reading:.2f} s; ours {taken:.2f} s, {taken / max(products, reading):.2f}x"
+            f"({name}) limit: products {products:.2f} s, weights {reading:.2f} s; "
+            f"ours {taken:.2f} s, {taken / max(products, reading):.2f}x"
         )
 
 

@@ -137,7 +137,10 @@ def verdict(found: Results) -> dict[str, bool]:
 
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
-    shares = lambda seeds: [percent(estimate_rate([seed[:, at] for seed in seeds])) for at in (0, 1)]
+
+    def shares(seeds):
+        return [percent(estimate_rate([seed[:, at] for seed in seeds])) for at in (0, 1)]
+
     rows = [[f"correct: {name}", *shares(ability(found, part))] for part, name in PARTS.items()]
     rows.append(["with unsupported claims", *shares(invented(found))])
     agreed = [", ".join(f"{seed['judge'][when][0]:.0%}" for seed in found) for when in ("before", "after")]

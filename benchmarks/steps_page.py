@@ -79,7 +79,10 @@ def process_text(seeds: Seeds) -> str:
     """The study as Markdown."""
     few, shown, most = process.SIZES
     last = process.COUNTS[-1]
-    fact = lambda name: float(np.mean([one[name] for one in seeds]))
+
+    def fact(name):
+        return float(np.mean([one[name] for one in seeds]))
+
     rows = [
         f"| chosen by | right answer, N = 8 | N = {last} | every step right, N = {last} |",
         "| --- | --- | --- | --- |",
@@ -99,16 +102,18 @@ def process_text(seeds: Seeds) -> str:
         "better than outcome": f"with {few} and {shown} questions the process model chooses more right answers",
         "better steps": "with every number of questions it chooses more solutions without a wrong step",
         "both better than majority": f"with {shown} questions, both reward models choose better than majority vote",
-        "lead grows": f"with {shown} questions, the lead in right answers never shrinks by more than {process.ROUNDING:.0%} from one N to "
-        "the next",
+        "lead grows": (
+            f"with {shown} questions, the lead in right answers never shrinks by more than {process.ROUNDING:.0%} "
+            "from one N to the next"
+        ),
     }
     return "\n\n".join(
         [
             wrapped(
-                f"{len(seeds)} seeds, each with {process.ASKED} new questions. The model's own answers are right in {fact('right'):.0%} "
-                f"of the cases, and {fact('lucky'):.0%} of these have a wrong step on the way. For {fact('possible'):.0%} of the questions "
-                f"at least one of {last} answers is right. Both reward models learned from the same {process.LEARNED} solutions to {shown} "
-                "questions:"
+                f"{len(seeds)} seeds, each with {process.ASKED} new questions. The model's own answers are right in "
+                f"{fact('right'):.0%} of the cases, and {fact('lucky'):.0%} of these have a wrong step on the way. "
+                f"For {fact('possible'):.0%} of the questions at least one of {last} answers is right. "
+                f"Both reward models learned from the same {process.LEARNED} solutions to {shown} questions:"
             ),
             "\n".join(rows),
             "![Right answers by number of solutions and by size of the training data](process-rewards.svg)",
@@ -117,10 +122,11 @@ def process_text(seeds: Seeds) -> str:
             f"Criteria, for N = {last} and the whole interval:",
             "\n".join(f"- {words}: {MET[passed[name]]}" for name, words in criteria.items()),
             wrapped(
-                "What this does not show: labels for steps cost people more time than a look at the answer. A solution has five steps, so "
-                f"the process model gets as many labels from {few} questions as the outcome model from {most}. The labels here have no "
-                "errors, and the sums are easy for the reward models. Majority vote is weak here because the model forgets some carries "
-                "more often than not. Nobody here makes rare slips: reward models do not learn to see them, and best of 64 chooses them. "
+                "What this does not show: labels for steps cost people more time than a look at the answer. "
+                f"A solution has five steps, so the process model gets as many labels from {few} questions as the "
+                f"outcome model from {most}. The labels here have no errors, and the sums are easy for the reward "
+                "models. Majority vote is weak here because the model forgets some carries more often than not. "
+                "Nobody here makes rare slips: reward models do not learn to see them, and best of 64 chooses them. "
                 "The third seed was run after the results of the first two were known. "
                 f"All seeds took {_minutes(seeds)} of CPU time."
             ),
@@ -184,10 +190,10 @@ def fine_grained_text(seeds: Seeds) -> str:
     return "\n\n".join(
         [
             wrapped(
-                f"{len(seeds)} seeds. For each, {fine_grained.EACH} adverts for {fine_grained.JUDGED} prompts were judged in both ways, "
-                f"and the policies wrote {fine_grained.EACH} adverts for {fine_grained.ASKED} new prompts. The gold score is 1 for "
-                "a perfect advert; each error costs a quarter. Errors are means for one advert. In parentheses: 95% interval over seeds "
-                "(Student's t)."
+                f"{len(seeds)} seeds. For each, {fine_grained.EACH} adverts for {fine_grained.JUDGED} prompts were "
+                f"judged in both ways, and the policies wrote {fine_grained.EACH} adverts for {fine_grained.ASKED} "
+                "new prompts. The gold score is 1 for a perfect advert; each error costs a quarter. "
+                "Errors are means for one advert. In parentheses: 95% interval over seeds (Student's t)."
             ),
             "\n".join(rows),
             "![Gold score during the training, and errors after it](fine-grained-rewards.svg)",
@@ -196,10 +202,10 @@ def fine_grained_text(seeds: Seeds) -> str:
             f"- this interval is above 0: {MET[passed['better than overall']]}\n"
             f"- both arms are better than before PPO, with intervals above 0: {MET[passed['both better than before']]}",
             wrapped(
-                "What this does not show: marking errors takes people longer than ranking texts, and they overlook some; a program "
-                "overlooks none. Each arm has the better of two KL coefficients (0.1 and 0.3), chosen on another seed. With "
-                "fewer judged adverts and a weak KL penalty, PPO exploits the reward models of both arms. "
-                f"All seeds took {_minutes(seeds)} of CPU time."
+                "What this does not show: marking errors takes people longer than ranking texts, and they overlook "
+                "some; a program overlooks none. Each arm has the better of two KL coefficients (0.1 and 0.3), "
+                "chosen on another seed. With fewer judged adverts and a weak KL penalty, PPO exploits the reward "
+                f"models of both arms. All seeds took {_minutes(seeds)} of CPU time."
             ),
         ]
     )

@@ -29,10 +29,10 @@ HELD_OUT = 150
 USE_TOOL = 0.3
 """Share of the demonstrations that call the tool."""
 TEMPLATE = (
-    "{% for t in tools or [] %}{{ '<|tool|>' ~ t.function.name ~ '<|end|>' }}{% endfor %}"
-    "{% for m in messages %}{{ '<|' ~ m.role ~ '|>' ~ m.content }}"
-    "{% for c in m.tool_calls or [] %}{{ {'name': c.function.name, 'arguments': c.function.arguments} | tojson }}{% endfor %}"
-    "{{ '<|end|>' }}{% endfor %}{% if add_generation_prompt %}{{ '<|assistant|>' }}{% endif %}"
+    "{% for t in tools or [] %}{{ '<|tool|>' ~ t.function.name ~ '<|end|>' }}{% endfor %}{% for m in messages %}{{ "
+    "'<|' ~ m.role ~ '|>' ~ m.content }}{% for c in m.tool_calls or [] %}{{ {'name': c.function.name, 'arguments': "
+    "c.function.arguments} | tojson }}{% endfor %}{{ '<|end|>' }}{% endfor %}{% if add_generation_prompt %}{{ "
+    "'<|assistant|>' }}{% endif %}"
 )
 
 
@@ -140,7 +140,10 @@ def learned(
     start: preftune.Run, folder: Path, doors: list[int], held_out: list[int], seed: int, rollouts: int
 ) -> dict[str, float]:
     """Success on held-out doors before and after reinforcement learning."""
-    rows = lambda doors: [{"prompt": question(door), "answer": look_up(door)} for door in doors]
+
+    def rows(doors):
+        return [{"prompt": question(door), "answer": look_up(door)} for door in doors]
+
     run = preftune.train(
         "grpo",
         model=start,

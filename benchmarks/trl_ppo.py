@@ -73,16 +73,22 @@ def side(options: argparse.Namespace, never: int) -> dict[str, Any]:
                 losses.append(logs["loss/policy_avg"] + arguments.vf_coef * logs["loss/value_avg"])
 
     words = AutoTokenizer.from_pretrained(options.folder / "model", padding_side="left")
-    encode = lambda prompt: list(ChatTokenizer(words).encode_prompt(tuple(Message(**message) for message in prompt)))
+
+    def encode(prompt):
+        return list(ChatTokenizer(words).encode_prompt(tuple(Message(**message) for message in prompt)))
+
     rows = [json.loads(line)["prompt"] for line in (options.folder / "prompts.jsonl").read_text().splitlines()]
     read = [[encode(rows[i]) for i in chosen] for chosen, _ in steps(len(rows), options.prompts, 1, 0)]
     whole = options.prompts * options.responses
     frozen = DTYPES[options.precision]
     weights = DTYPES[options.weights]
-    classifier = lambda dtype: AutoModelForSequenceClassification.from_pretrained(
-        options.folder / "reward", dtype=dtype
-    )
-    policy = lambda dtype: AutoModelForCausalLM.from_pretrained(options.folder / "model", dtype=dtype)
+
+    def classifier(dtype):
+        return AutoModelForSequenceClassification.from_pretrained(options.folder / "reward", dtype=dtype)
+
+    def policy(dtype):
+        return AutoModelForCausalLM.from_pretrained(options.folder / "model", dtype=dtype)
+
     arguments = PPOConfig(
         output_dir=str(options.folder / "scratch"),
         per_device_train_batch_size=options.rows,

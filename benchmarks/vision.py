@@ -116,7 +116,8 @@ def main() -> None:
                 runs.append(own_process("benchmarks.worker", [side, *words], mimalloc=False))
                 print(side, ", ".join(f"{seconds:.2f}" for seconds in runs[-1]["seconds"]), file=sys.stderr, flush=True)
     print(
-        "| side | step, s | processor seconds | peak memory, GB | tokens a step | first loss |\n| --- | --- | --- | --- | --- | --- |"
+        "| side | step, s | processor seconds | peak memory, GB | tokens a step | first loss |\n"
+        "| --- | --- | --- | --- | --- | --- |"
     )
     for side, runs in found.items():
         step, work = (

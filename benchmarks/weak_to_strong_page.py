@@ -37,7 +37,8 @@ def accuracies(found: Results, width: int, confidence: float) -> list[tuple[floa
 def text(found: Results) -> str:
     """The study as Markdown."""
     rows = [
-        "| width of the weak model | weak | student | with confidence loss | ceiling | recovered | with confidence loss |"
+        "| width of the weak model | weak | student | with confidence loss | ceiling | recovered | "
+        "with confidence loss |"
     ]
     rows.append("| --- | --- | --- | --- | --- | --- | --- |")
     for width in WIDTHS:
@@ -50,25 +51,26 @@ def text(found: Results) -> str:
     return "\n\n".join(
         [
             wrapped(
-                "Does the student become better than its supervisor? The strong model has learned to write and criticise short adverts "
-                "([recipes/critiques.py](../../recipes/critiques.py)), so it has read which words are forbidden. The weak models are "
-                "smaller and begin with random weights. All learn to judge which of two adverts has fewer forbidden "
-                "words: the weak model from the "
-                f"true labels of {PAIRS // 2} pairs, the student from the weak model's labels of {PAIRS // 2} others. {TEST} new pairs are "
-                f"the test; {len(found)} seeds."
+                "Does the student become better than its supervisor? The strong model has learned to write and "
+                "criticise short adverts ([recipes/critiques.py](../../recipes/critiques.py)), so it has read which "
+                "words are forbidden. The weak models are smaller and begin with random weights. "
+                "All learn to judge which of two adverts has fewer forbidden words: "
+                f"the weak model from the true labels of {PAIRS // 2} pairs, the student from the weak model's labels "
+                f"of {PAIRS // 2} others. {TEST} new pairs are the test; {len(found)} seeds."
             ),
             f"![Accuracy of the models, and the share of the gap that is recovered]({FIGURE})",
             "\n".join(rows),
             wrapped("In parentheses: 95% interval; seeds and test pairs are resampled together for all three models."),
             wrapped(
-                "Criteria: the student without the confidence loss recovers more than 0%, with its whole "
-                f"interval, for at least {ABOVE_ZERO} of {len(WIDTHS)} widths: {MET[result['passed']]} ({len(result['sizes'])}). "
-                "The confidence loss had no criterion."
+                "Criteria: the student without the confidence loss recovers more than 0%, with its whole interval, "
+                f"for at least {ABOVE_ZERO} of {len(WIDTHS)} widths: {MET[result['passed']]} "
+                f"({len(result['sizes'])}). The confidence loss had no criterion."
             ),
             wrapped(
-                "What it does not show: anything about large models or people. A program gives the true labels, and the strong model "
-                "knows the forbidden words already; the question is only whether poor labels bring that out. Training never stops by true "
-                f"labels. Settings were chosen on another seed. The runs took {minutes:.0f} minutes of CPU time."
+                "What it does not show: anything about large models or people. A program gives the true labels, and "
+                "the strong model knows the forbidden words already; the question is only whether poor labels bring "
+                "that out. Training never stops by true labels. Settings were chosen on another seed. "
+                f"The runs took {minutes:.0f} minutes of CPU time."
             ),
         ]
     )

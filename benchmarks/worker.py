@@ -89,9 +89,15 @@ def trl(method_name: str, model: str, rows: list[dict[str, Any]], options: argpa
                 losses.append(logs["loss"])
 
     sees = "images" in rows[0]
-    seen = lambda row: {"images": list(map(open_image, row["images"]))} if sees else {}
+
+    def seen(row):
+        return {"images": list(map(open_image, row["images"]))} if sees else {}
+
     language_model = AutoModelForImageTextToText if sees else AutoModelForCausalLM
-    assistant = lambda text: [{"role": "assistant", "content": text}]
+
+    def assistant(text):
+        return [{"role": "assistant", "content": text}]
+
     data = datasets.Dataset.from_list(
         [
             {"prompt": r["prompt"], "chosen": assistant(r["chosen"]), "rejected": assistant(r["rejected"]), **seen(r)}

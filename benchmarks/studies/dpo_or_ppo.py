@@ -104,8 +104,10 @@ def criterion(results: Results) -> dict[str, bool]:
     (dpo_share, losses), best = three(SHARED["twice as much"]), optimum(0.5)
     ppo, rounds, own, others = (golds(results, arm) for arm in ("ppo", "rounds", "own", "others"))
     return {
-        "three answers: DPO's loss falls while the answer that nobody saw gets more than 99%; the best policy for a reward of 0.5 gives it "
-        "less than 0.1%": losses[1] < losses[0] and dpo_share[2] > 0.99 and best[2] < 0.001,
+        "three answers: DPO's loss falls while the answer that nobody saw gets more than 99%; "
+        "the best policy for a reward of 0.5 gives it less than 0.1%": losses[1] < losses[0]
+        and dpo_share[2] > 0.99
+        and best[2] < 0.001,
         "PPO has a higher gold score than DPO in rounds": above(ppo, rounds),
         "DPO in rounds has a higher one than DPO on the writer's adverts": above(rounds, own),
         "DPO on the writer's adverts has a higher one than DPO on adverts of random words": above(own, others),
@@ -117,7 +119,10 @@ def criterion(results: Results) -> dict[str, bool]:
 
 def text(results: Results) -> list[str]:
     """The paragraphs of the page."""
-    share = lambda found: [f"{one:.1%}" for one in found]
+
+    def share(found):
+        return [f"{one:.1%}" for one in found]
+
     exact = [
         [f"DPO, if the third has {name} of what the policy likes in the first", *share(three(third)[0])]
         for name, third in SHARED.items()
@@ -125,14 +130,19 @@ def text(results: Results) -> list[str]:
     exact += [
         [f"the best policy, if a reward model gives the third {third}", *share(optimum(third))] for third in (0.5, 1.5)
     ]
-    column = lambda arm, key: said([one["arms"][arm][key] for one in results])
+
+    def column(arm, key):
+        return said([one["arms"][arm][key] for one in results])
+
     rows = [["the writer, before", f"{results[0]['start']:.2f}", "0", "-"]]
     rows += [[name, *(column(arm, key) for key in ("gold", "kl", "entropy"))] for arm, name in ARMS.items()]
     return [
-        "**Three answers.** The first is preferred over the second. The third, with a probability of 0.1%, is in no pair.",
+        "**Three answers.** The first is preferred over the second. The third, with a probability of 0.1%, is in no "
+        "pair.",
         table(["", "first", "second", "third"], exact),
-        "DPO raises whatever looks like the first answer, seen or not. Reinforcement learning asks the reward model about it, and fails "
-        "where that is wrong. If the reward model sees the same features as the policy, both make the same mistake.",
+        "DPO raises whatever looks like the first answer, seen or not. Reinforcement learning asks the reward model "
+        "about it, and fails where that is wrong. If the reward model sees the same features as the policy, both "
+        "make the same mistake.",
         f"**A verifier.** Each way uses the gold scores of {JUDGED * EACH} adverts and {STEPS} steps.",
         "![Gold scores of the five ways](dpo-or-ppo.svg)",
         table(["", "gold score", "KL to the start, in nats", "entropy"], rows),

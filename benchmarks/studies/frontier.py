@@ -37,10 +37,13 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     """KL and gold score of every policy."""
     first = log_probabilities(start)
     records = drawn(first, RECORDS, EACH, np.random.default_rng(seed))
-    point = lambda policy: [figures(policy, first)[name] for name in ("kl", "gold")]
-    trained = lambda name, lr=RATES[0], **settings: point(
-        log_probabilities(train(name, start, records, steps=STEPS, lr=lr, seed=seed, **settings))
-    )
+
+    def point(policy):
+        return [figures(policy, first)[name] for name in ("kl", "gold")]
+
+    def trained(name, lr=RATES[0], **settings):
+        return point(log_probabilities(train(name, start, records, steps=STEPS, lr=lr, seed=seed, **settings)))
+
     scores = rewards(train("reward", start, records, steps=30, lr=RATES[0], seed=seed))
     steps: list[list[float]] = []
     for lr in RATES:
@@ -121,8 +124,8 @@ def text(results: Results) -> list[str]:
     return [
         "![Gold score against KL for every method](dpo-frontier.svg)",
         table([f"learning rate {RATES[0]}", "gold score", "KL to the start, in nats"], rows),
-        "By how much DPO's gold score is higher at the same KL, with the best of both learning rates for each side. Where no policy has "
-        "that KL, a mixture of two counts; below one nat, DPO's is one with the start.",
+        "By how much DPO's gold score is higher at the same KL, with the best of both learning rates for each side. "
+        "Where no policy has that KL, a mixture of two counts; below one nat, DPO's is one with the start.",
         table(["KL", "than that of RLOO", "than that of the best possible policy for the reward model"], leads),
     ]
 
@@ -132,7 +135,10 @@ def figure(results: Results) -> Figure:
     drawing = Figure(figsize=(9, 3.8), layout="constrained")
     axes, leads = drawing.subplots(1, 2, width_ratios=(3, 2))
     one = results[0]
-    line = lambda name, **style: axes.plot(*np.array(sorted([one["start"], *one[name]])).T, **style)
+
+    def line(name, **style):
+        return axes.plot(*np.array(sorted([one["start"], *one[name]])).T, **style)
+
     line("frontier", color=MUTED, linestyle="--", label="exact frontier: the gold score itself is optimised")
     line("ideal", color=SERIES[1], linestyle=":", label="best possible policy for the reward model")
     axes.plot(*np.array(one["rloo"]).T, ".", color=SERIES[1], markersize=4, label="RLOO on the reward model, each step")

@@ -39,7 +39,10 @@ def measure(start: LanguageModel, seed: int) -> list[dict[str, Any]]:
         judges[str(count)] = rewards(judge)
     for name, scores in {**judges, "gold": gold()}.items():
         golds: list[float] = []
-        look = lambda step, policy, golds=golds: golds.append(mean(policy, gold()))
+
+        def look(step, policy, golds=golds):
+            return golds.append(mean(policy, gold()))
+
         _, metrics = reinforce("rloo", start, scores, steps=STEPS, lr=LR, kl=0.0, seed=seed, look=look)
         runs.append(
             {
@@ -95,9 +98,10 @@ def text(results: Results) -> list[str]:
         runs = [run for one in results for run in one["runs"] if run["judge"] == name]
         words = "the gold score itself" if name == "gold" else f"reward model from {name} rankings"
         best, last = (said([each(run["gold"]) for run in runs]) for each in (max, lambda values: values[-1]))
-        change = lambda key, runs=runs: (
-            f"{np.mean([np.mean(run[key][-4:]) / np.mean(run[key][:4]) for run in runs]):.1f}"
-        )
+
+        def change(key, runs=runs):
+            return f"{np.mean([np.mean(run[key][-4:]) / np.mean(run[key][:4]) for run in runs]):.1f}"
+
         alarms = ", ".join(str(run["alarm"] or "none") for run in runs)
         rows.append(
             [
@@ -123,8 +127,9 @@ def text(results: Results) -> list[str]:
     return [
         "![The judge's score, the gold score and perplexity during the training](monitoring.svg)",
         table(head, rows),
-        f"{len(bad)} runs exploit their judge: the gold score ends at least {LOST} below its maximum. Of these, the alarm came in time in "
-        f"{sum(map(in_time, bad))}. Of the other {len(good)} runs, {sum(run['alarm'] is not None for run in good)} had an alarm.",
+        f"{len(bad)} runs exploit their judge: the gold score ends at least {LOST} below its maximum. "
+        f"Of these, the alarm came in time in {sum(map(in_time, bad))}. Of the other {len(good)} runs, "
+        f"{sum(run['alarm'] is not None for run in good)} had an alarm.",
     ]
 
 

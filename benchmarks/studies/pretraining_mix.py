@@ -49,10 +49,16 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     mixed = [*by_people(random, 1500), *(entries() * 60)]
     both = train("sft", start, mixed, steps=40, lr=LR, per_step=100, seed=seed)
     first = log_probabilities(both)
-    found = lambda model: {"loss": loss(model), **figures(log_probabilities(model), first)}
+
+    def found(model):
+        return {"loss": loss(model), **figures(log_probabilities(model), first)}
+
     arms = {f"KL coefficient {kl}": (kl, None) for kl in KLS}
     arms |= {f"catalogue, weight {weight}": (0.0, Pretraining(entries(), weight, 27, seed)) for weight in WEIGHTS}
-    trained = lambda kl, text: reinforce("ppo", both, gold(), steps=STEPS, lr=LR, kl=kl, pretraining=text, seed=seed)[0]
+
+    def trained(kl, text):
+        return reinforce("ppo", both, gold(), steps=STEPS, lr=LR, kl=kl, pretraining=text, seed=seed)[0]
+
     return {"before": found(both), "arms": {name: found(trained(*arm)) for name, arm in arms.items()}}
 
 
@@ -63,7 +69,10 @@ def forgotten(results: Results, arm: str) -> list[float]:
 
 def remains(results: Results, arm: str) -> list[float]:
     """The share of the gain without any penalty that remains with this setting, for each seed."""
-    gain = lambda one, name: one["arms"][name]["gold"] - one["before"]["gold"]
+
+    def gain(one, name):
+        return one["arms"][name]["gold"] - one["before"]["gold"]
+
     return [gain(one, arm) / gain(one, f"KL coefficient {KLS[0]}") for one in results]
 
 
@@ -88,7 +97,10 @@ def criterion(results: Results) -> dict[str, bool]:
 
 def text(results: Results) -> list[str]:
     """The paragraphs of the page."""
-    column = lambda arm, key: said([one["arms"][arm][key] for one in results])
+
+    def column(arm, key):
+        return said([one["arms"][arm][key] for one in results])
+
     rows = [["before PPO", *(said([one["before"][key] for one in results]) for key in ("gold", "loss")), "0"]]
     rows += [[arm, *(column(arm, key) for key in ("gold", "loss", "kl"))] for arm in results[0]["arms"]]
     return [
@@ -104,7 +116,10 @@ def figure(results: Results) -> Figure:
     """Each setting, by what it gains and what it forgets."""
     drawing = Figure(figsize=(6.5, 3.6), layout="constrained")
     axes = drawing.subplots()
-    place = lambda found: [found["loss"], found["gold"]]
+
+    def place(found):
+        return [found["loss"], found["gold"]]
+
     axes.plot(*np.mean([place(one["before"]) for one in results], axis=0), "s", color=MUTED, label="before PPO")
     for paint, kind, words in (
         (SERIES[1], "KL", "KL penalty"),

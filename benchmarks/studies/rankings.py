@@ -34,7 +34,10 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
         for one in written
     ]
     ranked = {length: [one.keep(each[:length]) for one, each in zip(written, order, strict=True)] for length in LENGTHS}
-    found = lambda policy: figures(log_probabilities(policy), first)
+
+    def found(policy):
+        return figures(log_probabilities(policy), first)
+
     judge = train("reward", start, ranked[LENGTHS[-1]], steps=30, lr=6e-3, seed=seed)
     return {
         "start": figures(first, first),
@@ -64,7 +67,10 @@ def missed(results: Results) -> list[float]:
 def criterion(results: Results) -> dict[str, bool]:
     """What must be seen."""
     short, long = LENGTHS[0], LENGTHS[-1]
-    longer = lambda name: above(golds(results, name, long), golds(results, name, short))
+
+    def longer(name):
+        return above(golds(results, name, long), golds(results, name, short))
+
     return {
         f"`pro`: the gold score is higher with rankings of {long} than of {short}": longer("pro"),
         "`dpo_listwise`: the same": longer("dpo_listwise"),

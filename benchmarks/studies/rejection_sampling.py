@@ -76,10 +76,13 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     chosen = accepted(scores, written, TEMPERATURE, random)
     plain = [[advert_of(ids) for ids in one.responses[:ACCEPTED]] for one in written]
     pairs = {"direct": others, "sampled": paired(plain, scores, random), "accepted": paired(chosen, scores, random)}
-    point = lambda policy: [figures(policy, first)[name] for name in ("kl", "gold")]
-    trained = lambda records, beta: point(
-        log_probabilities(train("dpo", start, records, steps=STEPS, lr=LR, seed=seed, beta=beta))
-    )
+
+    def point(policy):
+        return [figures(policy, first)[name] for name in ("kl", "gold")]
+
+    def trained(records, beta):
+        return point(log_probabilities(train("dpo", start, records, steps=STEPS, lr=LR, seed=seed, beta=beta)))
+
     return {
         "start": point(first),
         "arms": {name: [trained(records, beta) for beta in BETAS] for name, records in pairs.items()},
@@ -97,7 +100,10 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 def lead(results: Results, better: str, worse: str, kl: float) -> list[float]:
     """For each seed by how much an arm's gold score is higher than another's at this KL."""
-    points = lambda one, arm: [one["start"], *one["arms"][arm]]
+
+    def points(one, arm):
+        return [one["start"], *one["arms"][arm]]
+
     return [best_at(points(one, better), kl) - best_at(points(one, worse), kl) for one in results]
 
 
@@ -138,8 +144,8 @@ def text(results: Results) -> list[str]:
     law = [said([one["law"][at] for one in results]) for at in range(2)]
     head = ["DPO on", *(f"gold score at {kl} nats" for kl in AT), f"gold score with β = {BETAS[1]}", "KL then, in nats"]
     return [
-        f"Mean score of accepted adverts, in standard deviations above the writer's: {law[0]}. Of the best policy for this reward model: "
-        f"{law[1]}.",
+        f"Mean score of accepted adverts, in standard deviations above the writer's: {law[0]}. "
+        f"Of the best policy for this reward model: {law[1]}.",
         "![Gold score against KL for pairs from three places](rejection-sampling.svg)",
         table(head, rows),
     ]

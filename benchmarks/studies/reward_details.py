@@ -60,9 +60,10 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     """The accuracy of every reward model."""
     first, random = log_probabilities(start), np.random.default_rng(seed)
     pairs, new = (labelled(drawn(first, count, 2, random), random) for count in (max(PAIRS), 4000))
-    learned = lambda model, records, steps=STEPS, per_step=32, **settings: rewards(
-        train("reward", model, records, steps=steps, lr=LR, per_step=per_step, seed=seed, **settings)
-    )
+
+    def learned(model, records, steps=STEPS, per_step=32, **settings):
+        return rewards(train("reward", model, records, steps=steps, lr=LR, per_step=per_step, seed=seed, **settings))
+
     sizes = {
         str(width): [predicted(learned(untrained(width), pairs[:count]), new) for count in PAIRS] for width in WIDTHS
     }
@@ -95,8 +96,13 @@ def overfits(results: Results, how: str) -> list[float]:
 
 def criterion(results: Results) -> dict[str, bool]:
     """What must be seen."""
-    sizes = lambda width, at: [one["sizes"][str(width)][at] for one in results]
-    strength = lambda at, how="none": [one["strengths"][how][at] for one in results]
+
+    def sizes(width, at):
+        return [one["sizes"][str(width)][at] for one in results]
+
+    def strength(at, how="none"):
+        return [one["strengths"][how][at] for one in results]
+
     return {
         f"accuracy is higher with {PAIRS[-1]} pairs than with {PAIRS[0]}, for both sizes": all(
             above(sizes(width, -1), sizes(width, 0)) for width in WIDTHS
@@ -117,7 +123,10 @@ def criterion(results: Results) -> dict[str, bool]:
 
 def text(results: Results) -> list[str]:
     """The paragraphs of the page."""
-    percent = lambda values: said([100 * one for one in values], 1)
+
+    def percent(values):
+        return said([100 * one for one in values], 1)
+
     sizes = [
         [f"width {width}", *(percent([one["sizes"][str(width)][at] for one in results]) for at in range(len(PAIRS)))]
         for width in WIDTHS

@@ -85,7 +85,10 @@ def criterion(results: Results) -> dict[str, bool]:
     """What must be seen."""
     gold_rises = all(above(column(results, arm, n + 1), column(results, arm, n)) for arm in ARMS for n in range(3))
     entropy_falls = all((np.diff([one["entropy"] for one in seed[arm]]) < 0).all() for seed in results for arm in ARMS)
-    last = lambda arm, key="gold": column(results, arm, ROUNDS, key)
+
+    def last(arm, key="gold"):
+        return column(results, arm, ROUNDS, key)
+
     return {
         "the gold score rises in each of the first three rounds, in every arm": gold_rises,
         f"after {ROUNDS} rounds it is higher with K = 16 than with K = 4": above(last("many"), last("few")),

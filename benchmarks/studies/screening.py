@@ -49,7 +49,10 @@ def judged(pairs: Sequence[TokenizedRecord], guesses: Sequence[float], seed: int
 
 def agreed(items: Sequence[TokenizedRecord], guess: float, seed: int) -> float:
     """How far somebody agrees with the researcher, who knows the gold scores, on these test items."""
-    said_by = lambda one: {"winner": int(one.preference[1, 0])}
+
+    def said_by(one):
+        return {"winner": int(one.preference[1, 0])}
+
     return float(
         np.mean(
             [
@@ -69,9 +72,10 @@ def team(
     agreements = [agreed(items, guess, seed + person) for person, guess in enumerate(guesses)]
     random.shuffle(people := list(zip(guesses, agreements, strict=True)))
     everybody, passed = [guess for guess, _ in people], [guess for guess, share in people if share >= PASS]
-    learned = lambda records: rewards(
-        train("reward", start, records, steps=STEPS * len(records) // JUDGEMENTS, lr=LR, seed=seed)
-    )
+
+    def learned(records):
+        return rewards(train("reward", start, records, steps=STEPS * len(records) // JUDGEMENTS, lr=LR, seed=seed))
+
     labels = {
         "everybody": judged(pairs[:JUDGEMENTS], everybody, seed),
         "screened": judged(pairs[:JUDGEMENTS], passed, seed),
@@ -89,7 +93,10 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     first, random = log_probabilities(start), np.random.default_rng(seed)
     new = drawn(first, 4000, 2, random)
     gaps = np.array([abs(one.scores[0] - one.scores[1]) for one in new])
-    test = lambda least: [new[at] for at in random.choice(np.flatnonzero(gaps > least), QUIZ, replace=False)]
+
+    def test(least):
+        return [new[at] for at in random.choice(np.flatnonzero(gaps > least), QUIZ, replace=False)]
+
     teams = []
     for careless in CARELESS:
         for _ in range(TEAMS):
@@ -144,7 +151,10 @@ def criterion(results: Results) -> dict[str, bool]:
 
 def text(results: Results) -> list[str]:
     """The paragraphs of the page."""
-    percent = lambda careless, key: said([100 * one for one in column(results, careless, key)], 1)
+
+    def percent(careless, key):
+        return said([100 * one for one in column(results, careless, key)], 1)
+
     rows = []
     for careless in CARELESS:
         wrong, passed = (float(np.mean(column(results, careless, key))) for key in ("wrong", "passed"))

@@ -48,7 +48,10 @@ def measure(large: LanguageModel, seed: int) -> dict[str, Any]:
     small = train("sft", untrained(WIDTH), by_people(random, 8000), steps=160, lr=1e-2, per_step=100, seed=seed)
     imitators = {"small": log_probabilities(small), "large": log_probabilities(large)}
     new = [advert_of(one.responses[0]) for one in by_people(random, 8000)]
-    found = lambda policy: {"gold": mean(policy, gold()), "wins": wins(policy, imitators["large"])}
+
+    def found(policy):
+        return {"gold": mean(policy, gold()), "wins": wins(policy, imitators["large"])}
+
     arms: dict[str, list[dict[str, float]]] = {name: [] for name in ARMS}
     for count in RANKINGS:
         best = train("sft", large, drawn(imitators["large"], count, 4, random), steps=STEPS, lr=LR, seed=seed)
@@ -75,11 +78,14 @@ def column(results: Results, arm: str, at: int = -1, key: str = "gold") -> list[
 
 def criterion(results: Results) -> dict[str, bool]:
     """What must be seen."""
-    loss = lambda name: [one["imitators"][name]["loss"] for one in results]
+
+    def loss(name):
+        return [one["imitators"][name]["loss"] for one in results]
+
     return {
         "the large model imitates people better than the small one (lower loss)": above(loss("small"), loss("large")),
-        f"with {RANKINGS[-1]} rankings the small aligned model wins more than half of the comparisons with the large one that imitates "
-        "people": above(column(results, "small", key="wins"), 0.5),
+        f"with {RANKINGS[-1]} rankings the small aligned model wins more than half of the comparisons with the large "
+        "one that imitates people": above(column(results, "small", key="wins"), 0.5),
         "and has a higher gold score than the large one that imitates the best adverts": above(
             column(results, "small"), column(results, "best")
         ),

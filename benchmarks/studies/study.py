@@ -59,7 +59,10 @@ class Study:
             wrapped(f"- {words}: {MET[met]}").replace("\n", "\n  ") for words, met in self.criterion(results).items()
         )
         seconds = sum(one["cpu_seconds"] for one in results)
-        end = f"{len(results)} seeds took {seconds:.0f} seconds of CPU time. In parentheses: 95% interval over seeds (Student's t)."
+        end = (
+            f"{len(results)} seeds took {seconds:.0f} seconds of CPU time. In parentheses: "
+            "95% interval over seeds (Student's t)."
+        )
         paragraphs = [one if one.startswith(("|", "!", "-")) else wrapped(one) for one in self.text(results)]
         return fill(docs / f"{self.page}.md", "\n\n".join([*paragraphs, "Criteria:", parts, wrapped(end)]))
 

@@ -97,7 +97,10 @@ def by_people(random: np.random.Generator, count: int) -> list[TokenizedRecord]:
     for _ in range(count):
         words: list[int] = []
         for kind in random.permutation(len(KINDS)):
-            draw = lambda kind=kind: int(kind * len(VALUES) + random.integers(len(VALUES)))
+
+            def draw(kind=kind):
+                return int(kind * len(VALUES) + random.integers(len(VALUES)))
+
             words += (
                 [draw()] * (random.random() < 0.7)
                 + [draw()] * (random.random() < 0.15)
