@@ -1,9 +1,10 @@
-"""Feedback from a model: do revisions lower the rate of forbidden words, and does asking in both orders cancel position bias?
+"""AI feedback (RLAIF): do revisions remove forbidden words, and does judging in both orders cancel position bias?
 
-1. A small model learns to write, criticise and revise short adverts (recipes/critiques.py). `preftune revise` has it revise its own adverts
-   in four rounds. A program counts the words that the principles forbid, and the facts of the prompt that the adverts still say.
-2. A judge behind a local API counts forbidden words too, but it also prefers the advert that it reads first. `preftune label` asks it in
-   both orders or in one, and `preftune train reward` learns from these labels.
+1. A small model learns to write, criticise and revise short adverts (recipes/critiques.py). `preftune revise` has it
+   revise its adverts for four rounds. A program counts the words that the principles forbid, and the facts from the
+   prompt that the adverts still mention.
+2. A judge behind a local API also counts forbidden words, but is biased towards the advert that it reads first.
+   `preftune label` queries it in one order or in both, and `preftune train reward` trains on the labels.
 """
 
 from __future__ import annotations
@@ -32,16 +33,18 @@ from preftune.data.records import Example
 from preftune.runs.durable import replace_file
 from recipes import critiques
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 TREND = 0.01
-"""Revisions: Page's trend test over all prompts and seeds must find fewer forbidden words from round to round with p below this, and the
-interval of the change from the first advert to the last revision must be below 0 as a whole."""
+"""Significance level of Page's trend test, over all prompts and seeds, for fewer forbidden words in each round. The
+whole interval of the change from the first advert to the last revision must also be below 0.
+"""
 COVERAGE = 0.05
-"""The last revisions may say at most this much less of the facts than the first adverts."""
+"""Largest allowed drop in fact coverage from the first adverts to the last revisions."""
 BIAS = 2.0
-"""Added to the judge's log-odds for the advert that it reads first. The reward model from both orders must be more accurate than the one
-from one order and the same pairs; the whole interval of the difference must be above 0."""
+"""Added to the judge's log-odds for the advert that it reads first. On the same pairs, the reward model trained on
+labels from both orders must beat the one from a single order: the whole interval of the difference must be above 0.
+"""
 
 SEEDS = (1, 2, 3)
 """Settings were chosen on seed 0, which is not in the results."""
@@ -53,23 +56,23 @@ SHARP = 2.0
 SETS = 3
 """Sets of pairs for each seed."""
 ARMS: Mapping[str, tuple[int, bool]] = {"both": (PAIRS, True), "one": (PAIRS, False), "one twice": (2 * PAIRS, False)}
-"""Pairs that are labelled, and whether in both orders. The first and the last ask equally many questions."""
+"""Number of labelled pairs, and whether both orders are judged. The first and last arms make equally many queries."""
 
 JUDGING: Mapping[str, Any] = {"prompts_per_step": 16, "lr": 1e-3, "epochs": 4}
 
 
 def pair(chance: random.Random) -> dict[str, Any]:
-    """Two adverts for one prompt, in random order, with different numbers of forbidden words."""
+    """Return two adverts for one prompt, in random order, with different numbers of forbidden words."""
     made = critiques.pair(chance)
     texts = [made["chosen"], made["rejected"]]
     return {"prompt": made["prompt"], "responses": chance.sample(texts, 2)}
 
 
-# --- the judge ---------------------------------------------------------------------------------------------------------------
+# --- the judge --------------------------------------------------------------------------------------------------------
 
 
 def prefers_a(question: str, bias: float = BIAS) -> bool:
-    """The answer of the judge. It is drawn with probability σ(bias + SHARP · (words of B − words of A)), the same each time.
+    """Return the judge's answer, sampled reproducibly with probability σ(bias + SHARP · (words of B − words of A)).
 
     >>> prefers_a("which has less pressure ? (A) navy skirt (B) urgent final scarce navy skirt", 0.0)
     True
@@ -81,7 +84,7 @@ def prefers_a(question: str, bias: float = BIAS) -> bool:
 
 @contextmanager
 def judge() -> Iterator[str]:
-    """The judge as an OpenAI-compatible API on this machine; its address."""
+    """Serve the judge as a local OpenAI-compatible API, and yield its URL."""
 
     class Answers(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -106,14 +109,14 @@ def judge() -> Iterator[str]:
         server.server_close()
 
 
-# --- the runs ----------------------------------------------------------------------------------------------------------------
+# --- the runs ---------------------------------------------------------------------------------------------------------
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def measured(self, seed: int) -> dict[str, Any]:
-        """Both parts with one seed."""
+        """Run both parts for one seed."""
         place = self.place(seed)
         (place / "principles.yml").write_text(json.dumps(critiques.principles()))
         model = writer(seed)
@@ -127,7 +130,7 @@ class Study(SeededStudy):
         return {"example": example(revisions), "rounds": rounds, "sets": sets}
 
     def revised(self, place: Path, model: Path, seed: int) -> list[dict[str, Any]]:
-        """The records that `preftune revise` writes."""
+        """Return the records that `preftune revise` writes."""
         output = place / "revised.jsonl"
         if not output.exists():
 
@@ -142,7 +145,7 @@ class Study(SeededStudy):
         return [json.loads(line) for line in output.read_text().splitlines()]
 
     def labelled(self, place: Path, start: Path, name: str, seed: int) -> dict[str, Any]:
-        """How good the judge's labels are, and for each test pair whether the reward model that learned from them judges it rightly."""
+        """Return the accuracy of the judge's labels, and the resulting reward model's correctness on each test pair."""
         stem = f"{name}-{seed}".replace(" ", "-")
         file, output = place / f"result-{stem}.json", place / f"labels-{stem}.jsonl"
         if not file.exists():
@@ -176,23 +179,25 @@ class Study(SeededStudy):
 
 
 def command(words: Sequence[object]) -> None:
-    """A `preftune` command; the study ends if it fails."""
+    """Run a `preftune` command, and exit if it fails."""
     if code := run([str(word) for word in words]):
         raise SystemExit(code)
 
 
-# --- figures -----------------------------------------------------------------------------------------------------------------
+# --- metrics ----------------------------------------------------------------------------------------------------------
 
 
 def measured(record: Mapping[str, Any]) -> list[tuple[float, float]]:
-    """The number of forbidden words and the coverage in each round, from a record that `preftune revise` wrote."""
+    """Return the number of forbidden words and the coverage in each round, from a record that `preftune
+    revise` wrote.
+    """
     by_round = {response["meta"]["round"]: response["text"] for response in record["responses"]}
     texts = [by_round.get(n, "") for n in range(ROUNDS + 1)]
     return [(float(len(critiques.forbidden(text))), critiques.coverage(record["prompt"], text)) for text in texts]
 
 
 def example(records: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """The first record in which the first critique names a word, and every revision has fewer forbidden words than the first advert."""
+    """Return the first record whose first critique names a word and whose revisions all reduce forbidden words."""
     for record in records:
         first, *later = (words for words, _ in measured(record))
         critique = next(one["meta"]["critique"] for one in record["responses"] if one["meta"]["round"] == 1)
@@ -202,7 +207,9 @@ def example(records: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 def agrees(texts: Sequence[str], preference: float) -> float:
-    """1 if a positive `preference` for the first text is right: the better one has fewer forbidden words. 0.5 for no preference.
+    """Return 1 if `preference` favours the text with fewer forbidden words, 0.5 for a tie, otherwise 0.
+
+    A positive `preference` favours the first text.
 
     >>> agrees(["navy skirt", "urgent navy skirt"], 0.3), agrees(["navy skirt", "urgent navy skirt"], -2.0)
     (1.0, 0.0)
@@ -212,7 +219,7 @@ def agrees(texts: Sequence[str], preference: float) -> float:
 
 
 def label_accuracy(records: Sequence[Example]) -> float:
-    """The share of labels that prefer the advert with fewer forbidden words; a tie counts half."""
+    """Return the share of labels that prefer the advert with fewer forbidden words; a tie counts half."""
     right = []
     for record in records:
         (comparison,) = record.comparisons
@@ -222,32 +229,32 @@ def label_accuracy(records: Sequence[Example]) -> float:
 
 
 def rounds(found: Sequence[Mapping[str, Any]], measure: int) -> list[Floats]:
-    """For each seed [prompts, rounds + 1]: forbidden words (0) or coverage (1)."""
+    """Return [prompts, rounds + 1] per seed: forbidden words (0) or coverage (1)."""
     return [np.array(one["rounds"])[:, :, measure] for one in found]
 
 
 def trend(counts: Sequence[Floats]) -> float:
-    """The p value of Page's test that counts fall from round to round, with each prompt as a block."""
+    """Return the p value of Page's test that counts fall from round to round, with each prompt as a block."""
     return float(stats.page_trend_test(np.concatenate(counts)[:, ::-1]).pvalue)
 
 
 def change(counts: Sequence[Floats]) -> tuple[float, float, float]:
-    """Last round minus first advert, with its interval."""
+    """Return the last round minus first advert, with its interval."""
     return over_seeds(counts, lambda means: means[..., -1] - means[..., 0])
 
 
 def accuracy(found: Sequence[Mapping[str, Any]], *names: str) -> list[Floats]:
-    """For each set of pairs [items, arms]: whether the reward models of these arms judge each test pair rightly."""
+    """Return [items, arms] for each set of pairs: whether each arm's reward model gets each test pair right."""
     return [np.array([one[name]["right"] for name in names], dtype=float).T for seed in found for one in seed["sets"]]
 
 
 def gain(found: Sequence[Mapping[str, Any]], other: str) -> tuple[float, float, float]:
-    """By how much the reward model from both orders is more accurate than another arm."""
+    """Return the accuracy gain of the reward model trained on both orders over another arm."""
     return over_seeds(accuracy(found, "both", other), lambda means: means[..., 0] - means[..., 1])
 
 
 def verdict(found: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
     words, facts = rounds(found, 0), rounds(found, 1)
     return {
         "fewer forbidden words": trend(words) < TREND and change(words)[2] < 0,

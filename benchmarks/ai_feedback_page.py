@@ -1,4 +1,4 @@
-"""The study in docs/studies/ai-feedback.md and its figure, from the results of `benchmarks.ai_feedback`."""
+"""Writes docs/studies/ai-feedback.md and its figure from the results of `benchmarks.ai_feedback`."""
 
 from __future__ import annotations
 
@@ -40,18 +40,18 @@ Interval = tuple[float, float, float]
 
 
 def write(found: Results, docs: Path) -> Path:
-    """Fill the part of the page between its markers, and write the figure."""
+    """Fill the page between its markers, and write the figure."""
     replace_file(docs / FIGURE, figure(found).encode())
     return fill(docs / PAGE, text(found))
 
 
 def by_round(found: Results, measure: int) -> list[Interval]:
-    """Forbidden words per advert (0) or coverage (1) in each round, with intervals."""
+    """Return forbidden words per advert (0) or coverage (1) in each round, with intervals."""
     return [over_seeds([one[:, [n]] for one in rounds(found, measure)]) for n in range(ROUNDS + 1)]
 
 
 def text(found: Results) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     met, words, facts = verdict(found), rounds(found, 0), rounds(found, 1)
     fewer, minutes = change(words), sum(one["cpu_seconds"] for one in found) / 60
     return "\n\n".join(
@@ -103,7 +103,7 @@ def _rounds_table(found: Results) -> str:
 
 
 def _example(record: Mapping[str, Any]) -> str:
-    """A prompt of the first seed, round by round."""
+    """Format one prompt of the first seed, round by round."""
     lines = [
         "The first prompt at which a critique finds a forbidden word and the revisions have fewer, "
         f"*{record['prompt']}*:",
@@ -129,7 +129,7 @@ def _exactly(values: Interval) -> str:
 
 
 def figure(found: Results) -> str:
-    """Three panels as SVG: forbidden words and facts by round, and the accuracy of reward models."""
+    """Plot three SVG panels: forbidden words and facts by round, and the accuracy of reward models."""
     with mpl.rc_context(STYLE):
         drawing = Figure(figsize=(10, 3.3), layout="constrained")
         words, facts, models = drawing.subplots(1, 3, width_ratios=(3, 3, 4))
@@ -168,5 +168,5 @@ def figure(found: Results) -> str:
 
 
 def _reach(values: np.ndarray) -> np.ndarray:
-    """[2, N] how far the intervals reach below and above the [N, 3] values."""
+    """Return error bar lengths [2, N] from [N, 3] values with their intervals."""
     return np.nan_to_num(np.abs(values[:, [0]] - values[:, 1:]).T)

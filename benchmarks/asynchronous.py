@@ -1,8 +1,8 @@
-"""GRPO with and without `rollout.asynchronous`: seconds a rollout where sampling has hardware of its own.
+"""Seconds per GRPO rollout with and without `rollout.asynchronous`, when sampling runs on separate hardware.
 
     python -m benchmarks.asynchronous
 
-A stand-in for a vLLM server draws the responses with the policy's weights, and waits as long as a server on a GPU of its own would work.
+A mock vLLM server samples with the policy's weights, and waits as long as a server on a separate GPU would take.
 """
 
 from __future__ import annotations
@@ -19,11 +19,14 @@ from tests.training import prompted, runs
 
 ROLLOUTS, STEPS = 6, 8
 WAIT = 1.0
-"""Seconds that the server waits before it answers, beside what the stand-in itself takes."""
+"""Seconds that the mock server waits before it responds, on top of its sampling time."""
 
 
 def seconds(place: Path, *more: str) -> tuple[float, float]:
-    """Mean seconds of a rollout with its steps, and of that in which the run waits for responses. The first rollout is not counted."""
+    """Return the mean seconds per rollout including its steps, and the part spent waiting for responses.
+
+    The first rollout is not counted.
+    """
     with running(Fake()) as fake:
         Served(fake, place / "model")
         fake.delay = WAIT

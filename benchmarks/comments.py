@@ -1,8 +1,8 @@
-"""What do comments teach, alone and beside preferences? The friendly shop of the quickstart, with the same number of judgements.
+"""Learning from textual feedback, preferences or both, with equally many annotations of the quickstart's shop task.
 
-SmolLM2-135M learns from feedback on a small shop's stiff answers: with `distill` from one comment for each question, with DPO from
-one preference for each, or from both, one after the other. Every comment is the same fixed sentence, and
-the preferences are model-labelled.
+SmolLM2-135M learns from feedback on a small shop's stiff answers: with `distill` from one comment per question, with
+DPO from one preference per question, or from both in sequence. Every comment is the same fixed sentence, and the
+preferences are model-labelled.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from benchmarks.writer import train
 from preftune.data import formats
 from preftune.runs.durable import replace_file
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 CRITERION = (
     "more good answers after learning from comments alone",
@@ -32,16 +32,18 @@ CRITERION = (
 """Each holds where the whole 95% interval of the difference is above 0."""
 
 SEEDS = (1, 2, 3)
-"""Of the questions and of training. Settings are those of the study of distillation; the learning rate of DPO was not tuned."""
+"""Seeds for the questions and training. Settings come from the distillation study; DPO's learning rate was
+not tuned.
+"""
 DPO: dict[str, Any] = {**SETTINGS, "lr": 3e-4}
 ARMS = {"before": "nothing", "comments": "comments", "preferences": "preferences", "both": "preferences, then comments"}
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def measured(self, seed: int) -> dict[str, Any]:
-        """1 for each good answer to the held-out questions, else 0, of each model."""
+        """Score each model's held-out answers: 1 if good, otherwise 0."""
         place, start = self.place(seed), self.folder / "model"
         rest, held_out = split_questions(seed, HELD_OUT)
         if not start.exists():
@@ -60,7 +62,7 @@ class Study(SeededStudy):
         return {**found, "item_ids": [one.question for one in held_out]}
 
     def trained(self, arm: str, place: Path, start: Path, seed: int) -> Path:
-        """The model that learned from this."""
+        """Train the model of one arm and return its folder."""
         shared = {"seed": seed, "eval_fraction": 0, "max_steps": STEPS}
         if arm == "preferences":
             return train("dpo", place / arm, {**DPO, **shared, "model": start, "data": place / "pairs.jsonl"})
@@ -77,12 +79,12 @@ class Study(SeededStudy):
 
 
 def columns(found: Results) -> list[Floats]:
-    """For each seed [questions, arms]."""
+    """Return [questions, arms] per seed."""
     return [np.array([one[arm] for arm in ARMS]).T for one in found]
 
 
 def gains(found: Results) -> list[tuple[float, float, float]]:
-    """What each part of the criterion asks for."""
+    """Return the difference that each success criterion tests."""
     return [
         bootstrap(found, columns(found), lambda means, a=a, b=b: means[..., a] - means[..., b])
         for a, b in ((1, 0), (3, 2))
@@ -90,7 +92,7 @@ def gains(found: Results) -> list[tuple[float, float, float]]:
 
 
 def verdict(found: Results) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
     return {words: gain[1] > 0 for words, gain in zip(CRITERION, gains(found), strict=True)}
 
 

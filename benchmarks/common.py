@@ -1,4 +1,4 @@
-"""What the benchmarks share: our learner, a process of its own for each side, clocks and memory."""
+"""Shared benchmark helpers: learner setup, one subprocess per side, timing and peak memory."""
 
 from __future__ import annotations
 
@@ -37,19 +37,19 @@ from preftune.training.setup import open_model
 ROOT = Path(__file__).resolve().parents[1]
 HH = ROOT / ".." / "shared" / "data" / "hh" / "helpful_base_train.jsonl.gz"
 ON_RECORDS = {name: method for name, method in METHODS.items() if method.loss}
-"""Methods that learn from given records."""
+"""Offline methods, which train on existing records."""
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
 
 
 def kept(file: Path, make: Callable[[Path], Sequence[Example]]) -> Sequence[Example]:
-    """The records in the file, which `make` writes if it isn't there."""
+    """Load the records from `file`, calling `make` to write it if it is missing."""
     file.parent.mkdir(parents=True, exist_ok=True)
     return preftune.read(file) if file.exists() else make(file)
 
 
 @contextmanager
 def processor_time(file: Path) -> Iterator[Callable[[], float]]:
-    """Yields a function that returns the processor seconds so far, with those of stopped runs before, which `file` keeps."""
+    """Yield a function that returns the CPU seconds so far, including those of interrupted runs stored in `file`."""
     before, began = float(file.read_text()) if file.exists() else 0.0, time.process_time()
 
     def spent():
@@ -63,18 +63,18 @@ def processor_time(file: Path) -> Iterator[Callable[[], float]]:
 
 
 def data_file(path: Path) -> Path:
-    """The file itself, or a line that says what to give instead."""
+    """Return `path` if it exists, otherwise exit with a hint on what to pass instead."""
     if not path.exists():
         raise SystemExit(f"{path} is not here; give --data FILE with HH transcripts or other pairs")
     return path
 
 
 SYSTEM = ", system allocator"
-"""Behind the name of a side that runs without the caching allocator which Preftune brings."""
+"""Name suffix of a side that runs without Preftune's bundled caching allocator."""
 
 
 def under(allocators: str) -> list[bool]:
-    """Whether mimalloc is preloaded, for each word of `mimalloc,system`; False alone where there is no choice."""
+    """Return whether to preload mimalloc for each entry of `mimalloc,system`, or only False if there is no choice."""
     if odd := set(allocators.split(",")) - {"mimalloc", "system"}:
         raise SystemExit(f"--allocators {allocators}: {odd.pop()} is none of mimalloc, system")
     return (
@@ -85,7 +85,10 @@ def under(allocators: str) -> list[bool]:
 
 
 def beside(side: str, mine: str, known: Sequence[str]) -> dict[str, str]:
-    """Which of our sides, whose names begin with `mine`, the peer's `side` is compared with: under the same allocator, and as installed."""
+    """Select the Preftune sides to compare the peer's `side` with: under the same allocator, and as installed.
+
+    The names of Preftune's sides begin with `mine`.
+    """
     found = {"the same allocator": mine + SYSTEM if side.endswith(SYSTEM) else mine}
     if side.endswith(SYSTEM):
         found["each as installed"] = mine
@@ -93,26 +96,26 @@ def beside(side: str, mine: str, known: Sequence[str]) -> dict[str, str]:
 
 
 def settled_precision(wanted: str) -> str:
-    """`auto` as this machine has it: bf16 where its units multiply it, else fp32."""
+    """Resolve `auto` to bf16 if the hardware supports bf16 matmuls, otherwise to fp32."""
     if wanted != "auto":
         return wanted
     return "bf16" if compute_dtype("auto", find_device()) == torch.bfloat16 else "fp32"
 
 
 def unpack(model: str, folder: Path) -> tuple[ChatTokenizer, Any]:
-    """Write the model as a plain directory that both sides load; its tokenizer and config."""
+    """Save the model to a plain directory that both sides load, and return its tokenizer and config."""
     tokenizer, language_model = load.load_tokenizer(load.locate(model)), open_policy(model)
     save_model(language_model, tokenizer, folder)
     return tokenizer, language_model.hf.config
 
 
 def configured(method: Method, **settings: Any) -> RunConfig:
-    """The method's config with its defaults, as `preftune train` resolves it; what no benchmark reads is a dash."""
+    """Resolve the method's config with its defaults, as `preftune train` does. Unused fields are set to a dash."""
     return load_config(method.config, None, (), base={"data": "-", "output": "-", **settings})
 
 
 def with_optimizer(learner: Learner, steps: int) -> Learner:
-    """The learner with the optimizer that every side gets."""
+    """Give the learner the optimizer that all sides use, and return it."""
     learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8)
     learner.schedule = Schedule(1e-6, steps, 0.0, "constant")
     return learner
@@ -121,7 +124,7 @@ def with_optimizer(learner: Learner, steps: int) -> Learner:
 def our_learner(
     method: Method, model: Path, *, precision: str, budget: int, steps: int, checkpointing: bool = False
 ) -> Learner:
-    """The learner of `preftune train`, full fine-tuning with the method's default settings, and a live reference where it needs one."""
+    """Build `preftune train`'s learner for full fine-tuning with default settings, and a live reference if needed."""
     config, compute, world = (
         configured(method, model=str(model), gradient_checkpointing=checkpointing),
         DTYPES[precision],
@@ -136,7 +139,7 @@ def our_learner(
 
 
 def timed(learner: Learner, steps: Sequence[Sequence[TokenizedRecord]]) -> dict[str, Any]:
-    """Seconds, processor seconds and loss of each step: forward, backward, clipping and optimizer."""
+    """Measure wall time, CPU time and loss of each step (forward, backward, clipping and optimizer)."""
     seconds, worked, losses = [], [], []
     for index, tokenized in enumerate(steps):
         synchronise()
@@ -150,13 +153,13 @@ def timed(learner: Learner, steps: Sequence[Sequence[TokenizedRecord]]) -> dict[
 
 
 def synchronise() -> None:
-    """Wait for the device, so that a clock read afterwards tells the truth."""
+    """Wait for the device, so that timings include all queued work."""
     if torch.cuda.is_available():
         torch.cuda.synchronize()
 
 
 def peak_memory() -> int:
-    """Bytes: the device's allocations, or this process's largest resident set."""
+    """Return the peak memory in bytes: device allocations, or this process's maximum resident set size."""
     if torch.cuda.is_available():
         return torch.cuda.max_memory_allocated()
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
@@ -169,7 +172,7 @@ def hand_over(result: dict[str, Any]) -> None:
 
 
 def own_process(module: str, words: Sequence[str], *, mimalloc: bool) -> dict[str, Any]:
-    """Run `python -m module words`, so that its peak memory is its own; {} where the system killed it for want of memory."""
+    """Run `python -m module words` in a subprocess to isolate its peak memory. Return {} if it was OOM-killed."""
     command = [sys.executable, "-m", module, *words]
     env = {**os.environ, "HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
     env.pop("LD_PRELOAD", None)

@@ -1,7 +1,8 @@
-"""How much of a teacher's gain arrives in a student: on-policy distillation beside SFT on the teacher's answers.
+"""On-policy distillation versus SFT on the teacher's answers: how much of the teacher's gain reaches the student?
 
-SmolLM2-135M answers questions to a small shop (`sample:support`). One teacher is the same model with a guideline before each question, the
-other the same model after SFT on the shop's friendly answers. Students answer held-out questions with nothing before them.
+SmolLM2-135M answers questions to a small shop (`sample:support`). One teacher is the same model with a guideline before
+each question (context distillation). The other is the same model after SFT on the shop's friendly answers. Students
+answer held-out questions without any added context.
 """
 
 from __future__ import annotations
@@ -31,18 +32,19 @@ from preftune.runs.durable import replace_file
 from preftune.runs.metrics import METRICS_FILE, read_metrics
 from preftune.training.online.teacher import NOTES
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 ARRIVES = 0.5
-"""For each teacher: good answers to held-out questions become more (the whole 95% interval is above 0), and at least this share of the
-teacher's gain arrives without the teacher. SFT on the teacher's answers stands beside it and has no criterion."""
+"""For each teacher, the rate of good held-out answers must rise (the whole 95% interval is above 0), and the student
+must retain at least this share of the teacher's gain. SFT on the teacher's answers is a baseline with no criterion.
+"""
 
 SEEDS = (1, 2, 3)
-"""Of the questions and of training. Settings were chosen on seed 0, which is not in the results."""
+"""Seeds for the questions and training. Settings were chosen on seed 0, which is not in the results."""
 HELD_OUT, SHOWN = 24, 64
-"""Questions for the test and for training."""
+"""Numbers of test and training questions."""
 LONGEST = 40
-"""Tokens of an answer to a held-out question. One that is longer does not end, and is not good."""
+"""Token limit for held-out answers. A truncated answer does not count as good."""
 SETTINGS: Mapping[str, Any] = {
     "lora": "{}",
     "lr": 1e-3,
@@ -62,20 +64,20 @@ STEPS = SHOWN // SETTINGS["prompts_per_step"]
 GUIDELINE = (ROOT / "recipes/guideline.md").read_text(encoding="utf-8")
 TEACHERS = {"guideline": "the same model with a guideline", "trained": "the same model after SFT on friendly answers"}
 COMMENT = "Too stiff; greet first"
-"""What a reader says of each earlier answer, for a teacher that sees comments."""
+"""The feedback on each earlier answer, for a teacher that sees comments."""
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def measured(self, seed: int) -> dict[str, Any]:
-        """What the model does alone, with a comment, and after it learned from each teacher."""
+        """Evaluate the model alone, with a comment, and after distillation from each teacher."""
         parts = {name: self.part(seed, name) for name in ("alone", *TEACHERS)}
         _, held_out = split_questions(seed, HELD_OUT)
         return {**parts, "item_ids": [one.question for one in held_out]}
 
     def part(self, seed: int, name: str) -> dict[str, Any]:
-        """One part of a seed, which is kept: 1 for each good answer to the held-out questions, else 0, of each model."""
+        """Run and cache one part of a seed. Each model's held-out answers score 1 if good, otherwise 0."""
         file = self.place(seed) / f"{name}.json"
         if not file.exists():
             rest, held_out = split_questions(seed, HELD_OUT)
@@ -96,7 +98,7 @@ class Study(SeededStudy):
     def taught(
         self, seed: int, name: str, start: Path, shown: Sequence[Example], held_out: Sequence[Example]
     ) -> dict[str, Any]:
-        """A teacher, its student, and a model that learned its answers by SFT from as many tokens."""
+        """Evaluate a teacher, its student, and an SFT baseline trained on as many tokens of the teacher's answers."""
         place = self.place(seed) / name
         place.mkdir(exist_ok=True)
         formats.write(shown, place / "shown.jsonl")
@@ -127,7 +129,7 @@ class Study(SeededStudy):
     def answers(
         self, file: Path, teacher: Path, questions: Sequence[Example], guideline: str, seed: int
     ) -> tuple[Path, int]:
-        """A file with the teacher's answers to these questions, from which SFT learns, and how many tokens they have."""
+        """Write the teacher's answers as SFT data, and return the file and its token count."""
         asked = preftune.Records(tuple(_asked(one, guideline) for one in questions))
         options: dict[str, Any] = {"n": 1, "seed": seed, "max_new_tokens": LONGEST, "precision": "fp32"}
         written = kept(
@@ -145,13 +147,13 @@ class Study(SeededStudy):
 
 
 def split_questions(seed: int, held_out: int) -> tuple[list[Example], list[Example]]:
-    """Return a seed's training and held-out questions. All seeds draw from one pool, so their test sets overlap."""
+    """Return a seed's training and held-out questions. All seeds sample one pool, so their test sets overlap."""
     questions = formats.read("sample:support").examples
     return formats.split_by_prompt(questions, held_out / len(questions), seed)
 
 
 def _asked(question: Example, guideline: str = "", comment: str = "") -> Example:
-    """The question with what a teacher reads, and no answers."""
+    """Return the question with the teacher's context and without responses."""
     assert isinstance(question.prompt, str)
     note = "\n\n" + NOTES["comment"].format(comment=comment) if comment else ""
     turns = (Message("system", guideline),) * bool(guideline) + (Message("user", question.prompt + note),)
@@ -159,18 +161,18 @@ def _asked(question: Example, guideline: str = "", comment: str = "") -> Example
 
 
 def good(model: Path, questions: Sequence[Example], guideline: str = "", comment: str = "") -> list[float]:
-    """1 for each answer that is friendly by the rule of the quickstart, else 0."""
+    """Score each answer with the quickstart's friendliness rule: 1 or 0."""
     prompts = [_asked(one, guideline, comment).prompt for one in questions]
     tokenizer = load.load_tokenizer(load.locate(str(model)))
     written = generate(open_policy(str(model), compute=torch.float32), tokenizer, prompts, max_new_tokens=LONGEST)
     return [float(mark == FRIENDLY.good) for mark in FRIENDLY.marks(written, questions)]
 
 
-# --- figures -------------------------------------------------------------------------------------------------------------------
+# --- metrics ----------------------------------------------------------------------------------------------------------
 
 
 def columns(found: Results, teacher: str) -> list[Floats]:
-    """For each seed [questions, 4]: good answers before, of the teacher, after distillation and after SFT on the teacher's answers."""
+    """Return [questions, 4] per seed: good answers of the base model, teacher, student and SFT baseline."""
     return [
         np.array([one["alone"]["before"], *(one[teacher][arm] for arm in ("teacher", "distill", "sft"))]).T
         for one in found
@@ -185,7 +187,9 @@ def bootstrap(
 
 
 def arrived(arm: int) -> Callable[[Floats], Floats]:
-    """The share of the teacher's gain that the arm has, from [..., 4] means; NaN where the teacher gains less than 10 points."""
+    """Return a statistic of [..., 4] means: the arm's share of the teacher's gain, or NaN if that is under 10
+    points.
+    """
 
     def share(means: Floats) -> Floats:
         gain = means[..., 1] - means[..., 0]
@@ -195,7 +199,7 @@ def arrived(arm: int) -> Callable[[Floats], Floats]:
 
 
 def verdict(found: Results) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
     parts = {}
     for name, words in TEACHERS.items():
         seeds = columns(found, name)

@@ -1,7 +1,8 @@
-"""Preftune beside TRL on the same model, pairs, batch, length and precision: `make bench`.
+"""Throughput and memory of Preftune versus TRL with the same model, pairs, batch, length and precision: `make bench`.
 
-Sides alternate (A B A B), each in its own process; the first step of each process warms up and is not counted. Printed: median step time,
-peak memory, ratios, tokens through the model, and how far our step is from the time its matrix products alone would take.
+Sides alternate (A B A B), each in a separate process. The first step of each process is a warm-up and is not counted.
+Prints median step time, peak memory, ratios, tokens processed, and how far Preftune's step is from the matmul-only
+time.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from preftune.data import formats
 
 
 def records(path: Path, count: int, max_length: int, long_prompts: bool, tokenizer: Any) -> list[dict[str, Any]]:
-    """The first `count` pairs of the file that fit whole into `max_length`: so both sides read the same tokens.
+    """Return the first `count` pairs that fit in `max_length` untruncated, so that both sides read the same tokens.
 
-    With `long_prompts` only those whose prompt is most of their tokens.
+    With `long_prompts`, keep only pairs whose prompt makes up most of their tokens.
     """
     chosen = []
     for example in formats.read(path, on_error="skip").examples:
@@ -45,7 +46,7 @@ def records(path: Path, count: int, max_length: int, long_prompts: bool, tokeniz
 
 
 def matmul_rate(precision: str, width: int = 576, inner: int = 1536, rows: int = 1024) -> float:
-    """Floating-point operations a second of this machine's matrix products in the model's own shapes (best of several)."""
+    """Measure this machine's matmul FLOP/s with the model's shapes (best of several runs)."""
     device = "cuda" if torch.cuda.is_available() else "cpu"
     dtype = torch.bfloat16 if precision == "bf16" else torch.float32
     best = 0.0
@@ -63,7 +64,7 @@ def matmul_rate(precision: str, width: int = 576, inner: int = 1536, rows: int =
 
 
 def operations(config: Any, tokens: float, response_tokens: float, method: str) -> float:
-    """Floating-point operations of one step's matrix products: forward 2, backward 4 per weight and token, reference forward 2."""
+    """Count one step's matmul FLOPs. Per weight and token: 2 forward, 4 backward, 2 for the reference's forward."""
     d, kv = config.hidden_size, config.num_key_value_heads * config.head_dim
     layer = 2 * d * config.num_attention_heads * config.head_dim + 2 * d * kv + 3 * d * config.intermediate_size
     body, head = config.num_hidden_layers * layer, config.vocab_size * d
@@ -73,7 +74,7 @@ def operations(config: Any, tokens: float, response_tokens: float, method: str) 
 def run(
     side: str, options: argparse.Namespace, folder: Path, *, checkpointing: bool, accumulate: int, mimalloc: bool
 ) -> dict[str, Any]:
-    """One process of one side; {} where the system killed it for want of memory."""
+    """Run one side in a subprocess. Return {} if it was OOM-killed."""
     words = [side, "--method", options.method, "--model", str(folder / "model")]
     words += ["--rows", str(folder / "rows.json"), "--scratch", str(folder / "scratch"), "--steps", str(options.steps)]
     words += ["--precision", options.precision, "--max-length", str(options.max_length)]
@@ -153,7 +154,7 @@ def main() -> None:
 
 
 def show(results: dict[tuple[str, bool], list[dict[str, Any]]], options: argparse.Namespace, config: Any) -> None:
-    """The table: medians over all counted steps, peak memory, ratios to ours, distance to the matmul limit."""
+    """Print median step times, peak memory, ratios to Preftune and the distance to the matmul limit."""
     medians = {key: statistics.median(s for run in runs for s in run["seconds"][1:]) for key, runs in results.items()}
     memory = {key: max(run["peak_memory"] for run in runs) for key, runs in results.items()}
     print(

@@ -27,7 +27,7 @@ from preftune.data.records import Example
 from preftune.experiments.know.knowledge import Recalled, lessons
 from preftune.judges.backed import backed
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 RIGHT, INVENTED = 0.8, 0.1
 CRITERION = (
@@ -36,7 +36,7 @@ CRITERION = (
     "the larger model then answers at least 80% rightly",
     "and it invents an answer to at most 10% of the questions that have none",
 )
-"""As first committed. All four are about the model's own answers, before the grounding check."""
+"""As first committed. All four apply to the model's raw answers, before the grounding check."""
 SEEDS = (1, 2, 3)
 """Training settings were chosen on seed 0. All seeds use the same questions."""
 COMPANIES = ("sample:coffee", "sample:bikes")
@@ -44,7 +44,7 @@ OTHERS = sorted(str(path.with_suffix("")) for path in Path(__file__).with_name("
 MODELS = {"SmolLM2-135M": "HuggingFaceTB/SmolLM2-135M-Instruct", "SmolLM2-360M": "HuggingFaceTB/SmolLM2-360M-Instruct"}
 ARMS = ALONE, WITH_FACTS, TRAINED = "no facts", "facts", "facts, and a training"
 CHECKED = ", as `chat` sends it"
-"""Behind the name of an arm: where the facts do not say the answer, the line about the question comes instead, or the team's sentence."""
+"""Name suffix of an arm that replaces ungrounded answers with the line about the question, or the team's fallback."""
 ROWS = (ALONE, WITH_FACTS, WITH_FACTS + CHECKED, TRAINED, TRAINED + CHECKED)
 ROW_TITLES = {
     ALONE: "no retrieval",
@@ -67,10 +67,10 @@ LEARNS: dict[str, Any] = {
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def measured(self, seed: int) -> dict[str, Any]:
-        """For each model, company and arm what each answer is."""
+        """Classify the answers of each model, company and arm."""
         return {
             f"{name}, {one}, {arm}": self.shares(name, one, arm, seed)
             for name in MODELS
@@ -79,14 +79,16 @@ class Study(SeededStudy):
         }
 
     def shares(self, name: str, company: str, arm: str, seed: int) -> list[dict[str, float]]:
-        """What each of the model's answers to a company's questions is."""
+        """Classify each of the model's answers to a company's questions."""
         arm, checked, _ = arm.partition(CHECKED)
         start = partial(self.trained, name, company, seed) if arm == TRAINED else lambda: MODELS[name]
         answers = self.answers(start, name, company, arm + f", seed {seed}" * (arm == TRAINED))
         return [Recalled(as_sent(one, company) if checked else one, open_facts(company)).shares for one in answers]
 
     def answers(self, model: Callable[[], Any], name: str, company: str, arm: str) -> Sequence[Example]:
-        """The model's answers, which are kept: without the results of the seeds they are judged again, and nothing is trained."""
+        """Return the model's answers, cached so that they can be re-scored without training if the seed results are
+        gone.
+        """
         file = self.folder / f"{name}-{short(company)}-{arm}.jsonl"
         if not file.exists():
             questions = company if company in COMPANIES else f"{company}.jsonl"
@@ -95,7 +97,7 @@ class Study(SeededStudy):
         return preftune.read(file)
 
     def trained(self, name: str, company: str, seed: int) -> Path:
-        """The model after it has learned from the questions to the other company."""
+        """Fine-tune the model on the other company's questions and return its folder."""
         (other,) = {*COMPANIES} - {company}
         run = self.place(seed) / f"{name}-{short(other)}"
         if not (run / "final").is_dir():
@@ -106,12 +108,12 @@ class Study(SeededStudy):
 
 
 def short(company: str) -> str:
-    """`coffee` for `sample:coffee`, and the name of a folder."""
+    """Return a company's short name: `coffee` for `sample:coffee`, or the name of its folder."""
     return company.rpartition(":")[2].rpartition("/")[2]
 
 
 def as_sent(answered: Example, company: str) -> Example:
-    """The answer as `chat` and `serve` give it."""
+    """Return the answer as `chat` and `serve` would send it."""
     (response,) = answered.responses
     return replace(
         answered,
@@ -119,11 +121,11 @@ def as_sent(answered: Example, company: str) -> Example:
     )
 
 
-# --- figures -------------------------------------------------------------------------------------------------------------------
+# --- metrics ----------------------------------------------------------------------------------------------------------
 
 
 def measured(found: Results, name: str, arm: str, share: str) -> tuple[float, float, float]:
-    """The share of answers of a model that are so, over both companies, with its interval. A seed may lack a model."""
+    """Return a model's rate of `share` over both companies, with its interval. A seed may lack a model."""
     seeds = [seed for seed in found if f"{name}, {COMPANIES[0]}, {arm}" in seed]
     rows = [
         [one for company in COMPANIES for one in seed[f"{name}, {company}, {arm}"] if share in one] for seed in seeds
@@ -132,7 +134,7 @@ def measured(found: Results, name: str, arm: str, share: str) -> tuple[float, fl
 
 
 def verdict(found: Results) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
 
     def value(name, arm, share):
         return measured(found, name, arm, share)[0]
@@ -164,7 +166,7 @@ STUDY = LongStudy(Study, "facts", SEEDS, verdict, write)
 
 
 def main() -> None:
-    """How many answers of each model on the command line are right, and how many are inventions."""
+    """Print the correct and hallucinated answer counts of each model on the command line."""
     for model in sys.argv[1:]:
         name = model.strip("/").rpartition("/")[2]
         MODELS[name] = model

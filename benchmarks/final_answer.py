@@ -2,9 +2,9 @@
 
     python -m benchmarks.final_answer answers.jsonl.gz [--checker math-verify] [--split dev] [--show-errors]
 
-A row has `prompt`, `reference_answer`, `response` and `is_correct`. GSM8K's `example_model_solutions.jsonl` is read too.
-Rows are split into `dev` and `test` by a hash of the prompt: change rules on `dev`, report on `test`.
-To measure another release, put its `src` on PYTHONPATH.
+A row has `prompt`, `reference_answer`, `response` and `is_correct`. GSM8K's `example_model_solutions.jsonl` is read
+too. Rows are split into `dev` and `test` by a hash of the prompt: change rules on `dev`, report on `test`. To measure
+another release, put its `src` on PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def check_with_preftune(row: Row) -> bool:
 
 
 def check_with_math_verify(row: Row) -> bool:
-    """math-verify with its defaults. It finds LaTeX only between delimiters, so a bare reference gets them."""
+    """Check a row with math-verify's defaults. It only finds LaTeX in delimiters, so a bare reference gets them."""
     from math_verify import parse, verify
 
     reference = row.reference if "$" in row.reference else f"${row.reference}$"

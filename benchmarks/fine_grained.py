@@ -1,8 +1,9 @@
-"""PPO with rewards for marked errors, beside PPO with one reward for the whole text, learned from the same judged texts.
+"""Fine-grained RLHF: PPO with span-level rewards versus one reward per text, learned from the same annotated texts.
 
-A small model writes adverts with errors (recipes/adverts.py), and a program judges some of them in two ways. Fine-grained: it marks
-irrelevant, repeated and wrong clauses, and counts what is missing; one reward model learns to score each clause, another the whole text
-(arXiv:2306.01693). Overall: it ranks the adverts of each prompt; one reward model learns from that. PPO then trains with either.
+A small model writes adverts with errors (recipes/adverts.py), and a program annotates some of them in two ways.
+Fine-grained: it marks irrelevant, repeated and wrong clauses and counts omissions; one reward model learns to score
+each clause, another the whole text (arXiv:2306.01693). Overall: it ranks the adverts of each prompt, and one reward
+model learns from the rankings. PPO then trains with either.
 """
 
 from __future__ import annotations
@@ -22,18 +23,19 @@ from benchmarks.seeds import LongStudy, SeededStudy
 from preftune.data.records import Example, Message, Response, SpanLabel
 from recipes import adverts
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 GAIN = 0.0
-"""The mean gold score on new prompts after PPO with fine-grained rewards must be higher than with one reward, with a 95% interval over
-seeds (Student's t, same prompts) above this. So must be what PPO gains with either, beside the model before it."""
+"""Lower bound for the 95% interval over seeds (Student's t, same prompts) of two differences in mean gold score on new
+prompts: fine-grained rewards over a single reward, and either arm over the model before PPO.
+"""
 
 SEEDS = (4, 5, 6)
-"""Settings were chosen on seed 0. Seeds 1 to 3 were used up by an earlier design."""
+"""Settings were chosen on seed 0. Seeds 1 to 3 were already used by an earlier design."""
 ARMS = {"fine-grained": 0.1, "overall": 0.3}
-"""With the coefficient of the KL penalty: for each the better of 0.1 and 0.3 on seed 0."""
+"""Arms with their KL coefficients: for each, the better of 0.1 and 0.3 on seed 0."""
 JUDGED, EACH = 600, 4
-"""Prompts whose adverts are judged, and adverts for each."""
+"""Number of annotated prompts, and adverts per prompt."""
 ASKED = 200
 """New prompts for the comparison, with as many adverts each."""
 ERRORS = ("irrelevant", "repeated", "wrong", "missing")
@@ -65,10 +67,10 @@ PPO: Mapping[str, Any] = {
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def writer(self) -> preftune.Run:
-        """The model that writes adverts, the same for all seeds."""
+        """Return the model that writes adverts, the same for all seeds."""
         output = self.folder / "writer"
         if not (output / "final").is_dir():
             adverts.write_model(self.folder / "model", seed=0)
@@ -81,14 +83,14 @@ class Study(SeededStudy):
         return preftune.Run(output)
 
     def reward(self, name: str, seed: int, method: str, data: Sequence[Example], **settings: Any) -> str:
-        """A reward model: its folder."""
+        """Train a reward model and return its folder."""
         options = {**SHARED, **REWARD[method], "seed": seed, "method": settings}
         return str(
             preftune.train(method, model=self.writer(), data=data, output=self.place(seed) / name, **options).final
         )
 
     def rewards(self, seed: int, judged: Sequence[Example]) -> dict[str, dict[str, Any]]:
-        """For each arm the settings of PPO with its reward models. The weights of clauses and completeness are those of the paper."""
+        """Return each arm's PPO settings with its reward models. Clause and completeness weights follow the paper."""
         clauses = self.reward("clauses", seed, "reward_process", judged, spans=ERRORS[:3], per="clause")
         complete = self.reward("complete", seed, "reward", scored(judged, lambda one: -one.missing), normalise="all")
         overall = self.reward("overall", seed, "reward", scored(judged, lambda one: one.gold), normalise="all")
@@ -126,7 +128,7 @@ class Study(SeededStudy):
         return result
 
     def written(self, name: str, model: preftune.Run, prompts: Sequence[str], seed: int) -> Sequence[Example]:
-        """Adverts for these prompts."""
+        """Sample adverts for these prompts."""
         options: dict[str, Any] = {"n": EACH, "seed": seed, "max_new_tokens": 40, "precision": "fp32"}
         file = self.place(seed) / f"{name}.jsonl"
         return kept(file, lambda file: preftune.sample(model, list(map(_prompt, prompts)), output=file, **options))
@@ -141,13 +143,13 @@ def _prompt(text: str) -> dict[str, Any]:
 
 
 def judge(record: Example, response: Response) -> adverts.Judgement:
-    """What the program says of one advert."""
+    """Annotate one advert with the programmatic judge."""
     assert isinstance(record.prompt[0], Message)
     return adverts.judge(record.prompt[0].content, response.text)
 
 
 def marked(record: Example) -> Example:
-    """The record with the errors of each advert as spans. `meta.spans` says that adverts without errors were judged too."""
+    """Add each advert's errors as spans. `meta.spans` records that adverts without errors were annotated too."""
     responses = []
     for one in record.responses:
         spans = tuple(SpanLabel(start, end, kind, 1.0) for start, end, kind in judge(record, one).spans)
@@ -156,7 +158,7 @@ def marked(record: Example) -> Example:
 
 
 def scored(records: Sequence[Example], value: Callable[[adverts.Judgement], float]) -> list[Example]:
-    """The records with a score for each advert, from which reward models learn which one is better."""
+    """Add a score to each advert, from which reward models learn the ranking."""
 
     def plain(record):
         return tuple(replace(one, spans=(), score=float(value(judge(record, one)))) for one in record.responses)
@@ -165,7 +167,7 @@ def scored(records: Sequence[Example], value: Callable[[adverts.Judgement], floa
 
 
 def errors(records: Sequence[Example]) -> dict[str, Any]:
-    """Gold score by prompt, and the mean number of errors of each kind."""
+    """Return the gold score per prompt, and the mean number of errors of each kind."""
     judged = [[judge(record, one) for one in record.responses] for record in records]
     counts, flat = (
         Counter(kind for each in judged for one in each for *_, kind in one.spans),
@@ -179,7 +181,7 @@ def errors(records: Sequence[Example]) -> dict[str, Any]:
 
 
 def gains(seeds: Sequence[Mapping[str, Any]], arm: str, other: str | None = None) -> list[float]:
-    """For each seed by how much the mean gold score of an arm is higher than that of another, or than before PPO."""
+    """Return an arm's gain in mean gold score for each seed, over another arm or over the model before PPO."""
 
     def gold(one):
         return float(np.mean(one["gold"]))
@@ -188,7 +190,7 @@ def gains(seeds: Sequence[Mapping[str, Any]], arm: str, other: str | None = None
 
 
 def verdict(seeds: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
     return {
         "better than overall": interval(gains(seeds, "fine-grained", "overall"))[1] > GAIN,
         "both better than before": all(interval(gains(seeds, arm))[1] > GAIN for arm in ARMS),

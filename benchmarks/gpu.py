@@ -1,10 +1,10 @@
-"""What one GPU does: whether its numbers are right, how fast it trains and samples, and how much memory it takes beside `preftune plan`.
+"""Single-GPU benchmark: numerical correctness, training and sampling speed, and memory compared with `preftune plan`.
 
 python -m benchmarks.gpu [--quick] [--write] [--json FILE] [--tiny]
 
-Takes up to 25 minutes and no download: models have random weights. `--quick` takes five minutes, for the GPU of a Mac or of a laptop.
-`--write` puts the table into docs/reference/gpus.md. `--tiny` only tries the program. Each part is a process of its own; one that
-fails says why, and the others go on.
+Takes up to 25 minutes and downloads nothing: the models have random weights. `--quick` takes five minutes, for the GPU
+of a Mac or a laptop. `--write` puts the table into docs/reference/gpus.md. `--tiny` is a smoke test. Each part runs in
+a separate process. A part that fails reports why, and the others continue.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ LIMIT = 240
 
 @dataclass(frozen=True)
 class Place:
-    """Where a part runs, and whether it is only tried."""
+    """The device that a part runs on, and whether this is a smoke test."""
 
     device: torch.device
     compute: torch.dtype
@@ -78,16 +78,16 @@ class Place:
 
     @property
     def memory(self) -> float:
-        """Bytes that a run may take; no limit on a CPU."""
+        """Return the bytes available to a run. There is no limit on a CPU."""
         return float("inf") if self.device.type == "cpu" else memory(self.device)[1] - RESERVED
 
     def wait(self) -> None:
-        """Until the GPU has done everything."""
+        """Wait until the GPU has finished all queued work."""
         if self.device.type != "cpu":
             torch.accelerator.synchronize()
 
     def seconds(self, work: Callable[[], object]) -> float:
-        """How long some work takes."""
+        """Time `work`."""
         self.wait()
         start = time.perf_counter()
         work()
@@ -96,7 +96,7 @@ class Place:
 
 
 def architecture(name: str, tiny: bool) -> Any:
-    """The config of a model, or of a tiny one of its kind."""
+    """Return the config of a model, or of a tiny one of its kind."""
     shape = dict(SHAPES[name])
     sizes = dict(zip(SIZES, shape.pop("sizes"), strict=True))
     if tiny:
@@ -107,7 +107,7 @@ def architecture(name: str, tiny: bool) -> Any:
 
 
 def random_model(name: str, place: Place, *, frozen: bool = False) -> LanguageModel:
-    """A model with random weights on the device; a `frozen` one never exists in fp32, which a small GPU has no room for."""
+    """Build a random model on the device. A `frozen` one is never materialised in fp32, to fit on a small GPU."""
     torch.manual_seed(0)
     dtype = place.compute if frozen else torch.float32
     with CPU if place.tiny else place.device:  # a tiny one has the same weights everywhere
@@ -125,7 +125,7 @@ def random_model(name: str, place: Place, *, frozen: bool = False) -> LanguageMo
 
 
 def pairs(count: int, place: Place, seed: int = 0) -> list[TokenizedRecord]:
-    """Pairs of responses to random prompts."""
+    """Return pairs of responses to random prompts."""
     random, shrink = np.random.default_rng(seed), 20 if place.tiny else 1
 
     def draw(tokens):
@@ -138,11 +138,11 @@ def pairs(count: int, place: Place, seed: int = 0) -> list[TokenizedRecord]:
     ]
 
 
-# --- the parts ------------------------------------------------------------------------------------------------------------------
+# --- the parts --------------------------------------------------------------------------------------------------------
 
 
 def check_attention(place: Place) -> dict[str, Any]:
-    """Largest relative difference, forward and backward, between attention on this device and in fp32 on the CPU."""
+    """Return the largest relative difference, forward and backward, between attention here and in fp32 on the CPU."""
     layout = Layout(((300, (130, 77, 201)), (90, (33, 260))), 40)
     tokens = layout.shared + sum(layout.own)
     gaps = {}
@@ -164,7 +164,7 @@ def check_attention(place: Place) -> dict[str, Any]:
 
 
 def learner_of(name: str, place: Place, *, lora: bool) -> Learner:
-    """DPO with a model that has random weights."""
+    """Build a DPO learner for a model with random weights."""
     model = random_model(name, place, frozen=lora)
     if lora:
         model.backbone.adapter = Adapter(model.hf, rank=16, alpha=32, dropout=0.0, targets="all-linear")
@@ -182,7 +182,7 @@ def learner_of(name: str, place: Place, *, lora: bool) -> Learner:
 
 
 def planned(name: str, place: Place, *, lora: bool) -> float:
-    """Bytes that `preftune plan` predicts for a step of `learner_of`."""
+    """Return the bytes that `preftune plan` predicts for a step of `learner_of`."""
     with tempfile.TemporaryDirectory() as folder:
         architecture(name, place.tiny).save_pretrained(folder)
         settings = ["lora.rank=16"] if lora else []
@@ -191,7 +191,7 @@ def planned(name: str, place: Place, *, lora: bool) -> float:
 
 
 def train(name: str, place: Place, *, lora: bool) -> dict[str, Any]:
-    """DPO steps of four micro-batches: the first loss, pairs a second, and memory measured and predicted."""
+    """Run DPO steps of four micro-batches. Report the first loss, pairs per second, and actual and predicted memory."""
     records = pairs(4 * PAIRS, place)
     expected = planned(name, place, lora=lora)
     if expected > place.memory:
@@ -211,7 +211,7 @@ def train(name: str, place: Place, *, lora: bool) -> dict[str, Any]:
 
 
 def same_numbers(place: Place) -> dict[str, Any]:
-    """Three steps of DPO in fp32 and then 32 sampled responses, by a tiny model on this device and on the CPU."""
+    """Compare this device with the CPU on a tiny model: three fp32 DPO steps, then 32 sampled responses."""
     steps, texts = [], []
     for device in (CPU, place.device):
         where = Place(device, torch.float32, tiny=True)
@@ -226,7 +226,7 @@ def same_numbers(place: Place) -> dict[str, Any]:
 
 
 def whole_run(place: Place) -> dict[str, Any]:
-    """`preftune train` with a tiny model, stopped after two steps and continued."""
+    """Run `preftune train` with a tiny model, stop it after two steps and resume it."""
     with tempfile.TemporaryDirectory() as folder:
         words = [
             "dpo",
@@ -255,7 +255,7 @@ print(int(rebuild_cuda_tensor(*shared_tensor(json.load(sys.stdin))).sum()))
 
 
 def seen_by_another(place: Place) -> dict[str, Any]:
-    """Whether another process reads the memory of this GPU by which `rollout.vllm.weights=ipc` hands over weights."""
+    """Check that another process can read this GPU's memory, which `rollout.vllm.weights=ipc` needs to send weights."""
     if place.device.type != "cuda":
         return {"skipped": "only on GPUs of NVIDIA and AMD"}
     memory, key = shared_memory(10**6)
@@ -268,7 +268,7 @@ def seen_by_another(place: Place) -> dict[str, Any]:
 
 
 def sample(name: str, place: Place) -> dict[str, Any]:
-    """Tokens a second of the built-in engine, with 64 and 256 responses at once."""
+    """Measure the built-in engine's tokens per second, with 64 and 256 concurrent responses."""
     model, sampling = random_model(name, place, frozen=True), Sampling(8 if place.tiny else 128)
     if place.memory < 2 * sum(p.nbytes for p in model.parameters()):
         return {"skipped": "too little memory beside the model"}
@@ -287,18 +287,18 @@ def sample(name: str, place: Place) -> dict[str, Any]:
 
 
 def run_part(part: str, name: str, place: Place) -> dict[str, Any]:
-    """The figures of one part."""
+    """Run one part and return its metrics."""
     checks = {"attention": check_attention, "numbers": same_numbers, "run": whole_run, "shared": seen_by_another}
     if part in checks:
         return checks[part](place)
     return sample(name, place) if part == "sample" else train(name, place, lora=part == "train-lora")
 
 
-# --- all of them ----------------------------------------------------------------------------------------------------------------
+# --- all parts --------------------------------------------------------------------------------------------------------
 
 
 def in_its_own_process(part: str, name: str, tiny: bool) -> dict[str, Any]:
-    """The figures of a part, or why it failed."""
+    """Run a part in a subprocess, and return its metrics or the reason that it failed."""
     command = [sys.executable, "-m", "benchmarks.gpu", "--part", part, "--model", name, *(["--tiny"] if tiny else [])]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT)
@@ -312,7 +312,7 @@ def in_its_own_process(part: str, name: str, tiny: bool) -> dict[str, Any]:
 
 
 def table(machine: str, rows: list[dict[str, Any]]) -> str:
-    """The rows of docs/reference/gpus.md."""
+    """Return the rows of docs/reference/gpus.md."""
     lines = [
         f"Measured on {machine}.",
         "",

@@ -1,11 +1,14 @@
-"""One whole step of GRPO beside TRL's GRPOTrainer, in one run: part of `make bench`. `--method ppo` times PPO beside its own
-limit and, if given one, beside the last TRL that had PPO (see `benchmarks/trl_ppo.py`); a reward model of its size judges there.
+"""One full GRPO step of Preftune versus TRL's GRPOTrainer: part of `make bench`.
 
-A step is what a user waits for: sampling, judging, the reference's log-probabilities, forward and backward, the update. 4 prompts of real
-conversations with 8 responses of 64 tokens each, temperature 1, KL 0.04 in the loss, one rule as judge, the same prompts in the same order
-on both sides; no response ends early on either side. TRL generates with transformers, and is tried with several batch sizes, with gradient
-checkpointing and without. Sides alternate (A B A B), each in its own process; the first step of each process warms up and is not counted.
-The limit is the floating-point operations of all forward and backward passes of our step over the measured rate of matrix products.
+`--method ppo` compares PPO with its compute limit and, if given, with the last TRL release that had PPO (see
+`benchmarks/trl_ppo.py`). A reward model of the policy's size scores the responses there.
+
+A step is everything that a user waits for: sampling, scoring, reference log-probabilities, forward, backward and the
+update. Both sides get 4 prompts from real conversations in the same order, with 8 responses of 64 tokens each,
+temperature 1, a KL coefficient of 0.04 in the loss and one rule as the judge. No response ends early. TRL generates
+with transformers and is tried with several batch sizes, with and without gradient checkpointing. Sides alternate (A B A
+B), each in a separate process. The first step of each process is a warm-up and is not counted. The limit is the FLOPs
+of all forward and backward passes of Preftune's step divided by the measured matmul rate.
 
     python -m benchmarks.grpo
     python -m benchmarks.grpo --long-prompts                prompts of about 512 tokens
@@ -58,27 +61,27 @@ from preftune.training.online.steps import OnlineSteps
 
 PREFTUNE, TRL = "preftune", "trl"
 PHASES = ("sampling", "judging", "looking", "training")
-"""Looking is what frozen weights say of the responses: the reference, old log-probabilities and values."""
+""""Looking" is the forward passes with frozen weights: reference and old log-probabilities, and values."""
 WORDS = 20
 LONG = range(448, 577)
 """Tokens of a prompt that counts as long."""
 ROUNDING = 1e-3
 NEVER = -1
-"""An id that no token has: with None transformers takes the model's own ends."""
+"""An unused token id. With None, transformers would fall back to the model's EOS tokens."""
 
 
 def near(text: str) -> float:
-    """The reward of both sides: 1 for a response of `WORDS` words, less the farther from that."""
+    """Compute both sides' reward: 1 for a response of `WORDS` words, and less the further it is from that."""
     return 1 - abs(len(text.split()) - WORDS) / WORDS
 
 
 def rule(example: Example, response: Response) -> float:
-    """`near`, as our judge calls it."""
+    """Wrap `near` as a Preftune rule."""
     return near(response.text)
 
 
 def conversations(path: Path, tokenizer: Any, count: int, long: bool) -> list[list[dict[str, str]]]:
-    """The first so many different prompts of the data as messages, of at most 256 tokens, or (`long`) of about 512."""
+    """Return the first `count` distinct prompts as messages, of at most 256 tokens, or about 512 with `long`."""
     found: list[list[dict[str, str]]] = []
     for example in formats.read_prompts([path], on_error="skip").examples:
         tokens = len(tokenizer.encode_prompt(example.prompt))
@@ -95,11 +98,11 @@ def judge_of(folder: Path, tokenizer: Any) -> None:
     save_model(open_reward_model(str(folder / "model"), new_head="random"), tokenizer, folder / "reward")
 
 
-# --- one side -----------------------------------------------------------------------------------------------------------------
+# --- one side ---------------------------------------------------------------------------------------------------------
 
 
 def ours(args: argparse.Namespace) -> dict[str, Any]:
-    """The run that `preftune train` makes, step by step, with an engine that no token ends."""
+    """Run the steps of `preftune train` one by one, with an engine that has no stop tokens."""
     method, options = find(args.method), {"kl": 0.04, "missing_eos": "keep"}
     settings = {
         "model": str(args.folder / "model"),
@@ -126,7 +129,7 @@ def ours(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def measured(args: argparse.Namespace, rollouts: OnlineSteps) -> dict[str, Any]:
-    """Times, losses and scores of every step."""
+    """Record the time, loss and score of every step."""
     done, seconds, phases = [], [], []
     synchronise()
     start = time.perf_counter()
@@ -151,7 +154,7 @@ def measured(args: argparse.Namespace, rollouts: OnlineSteps) -> dict[str, Any]:
 
 
 def trl(args: argparse.Namespace) -> dict[str, Any]:
-    """TRL's trainer with its own defaults, but for what must be equal, and responses that do not end."""
+    """Run TRL's trainer with its defaults, except for settings that must match and responses that never end early."""
     import datasets
     from transformers import AutoTokenizer, TrainerCallback
     from trl import GRPOConfig, GRPOTrainer
@@ -246,14 +249,15 @@ def trl(args: argparse.Namespace) -> dict[str, Any]:
     return {"seconds": seconds, "phases": phases, "losses": losses, "prompt_tokens": tokens, "scores": scores}
 
 
-# --- the whole ----------------------------------------------------------------------------------------------------------------
+# --- the comparison ---------------------------------------------------------------------------------------------------
 
 
 def operations(config: Any, prompt_tokens: float, drawn: float, critic: bool) -> dict[str, float]:
-    """Floating-point operations of one of our steps by phase: 2 for each weight and token forward, 4 more backward.
+    """Count the FLOPs of one Preftune step by phase. Per weight and token: 2 forward, and 4 more backward.
 
-    A prompt is read once for its responses in every pass. Sampling and looking are forward passes, looking one by the reference and, with
-    a critic, one each by policy and critic; training is forward and backward, of the critic too.
+    Every pass reads a prompt once for all its responses. Sampling and "looking" are forward passes. Looking is one pass
+    of the reference and, with a critic, one each of policy and critic. Training is forward and backward, critic
+    included.
     """
     d, width = config.hidden_size, config.num_key_value_heads * config.head_dim
     layer = 2 * d * config.num_attention_heads * config.head_dim + 2 * d * width + 3 * d * config.intermediate_size
@@ -266,7 +270,7 @@ def operations(config: Any, prompt_tokens: float, drawn: float, critic: bool) ->
 
 
 def sides_of(args: argparse.Namespace) -> dict[str, list[str]]:
-    """Each side with the words that make it."""
+    """Return the command-line arguments of each side."""
     ours_ = ["--checkpointing"] if args.checkpointing else []
     found = {PREFTUNE: ["--part", PREFTUNE, *ours_]}
     if args.method != "grpo" and not args.trl_ppo:
@@ -284,12 +288,12 @@ def sides_of(args: argparse.Namespace) -> dict[str, list[str]]:
 
 
 def say(text: str) -> None:
-    """How it goes, beside the table on stdout."""
+    """Print a progress message, separately from the table on stdout."""
     print(text, file=sys.stderr, flush=True)
 
 
 def measure(args: argparse.Namespace) -> dict[str, list[dict[str, Any]]]:
-    """Every side, round after round. Ends the program where the sides did not read the same prompts."""
+    """Run every side for all rounds. Exit if the sides did not read the same prompts."""
     found: dict[str, list[dict[str, Any]]] = {}
     kinds = under(args.allocators)
     sides = [(side, words, mimalloc) for mimalloc in kinds for side, words in sides_of(args).items()]
@@ -317,7 +321,7 @@ def _in_phases(phases: dict[str, float]) -> str:
 
 
 def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, config: Any) -> None:
-    """The table: medians over all counted steps, phase by phase, peak memory, ratios to ours, and our distance to the limit."""
+    """Print median times by phase, peak memory, ratios to Preftune and its distance to the limit."""
 
     def counted(runs: list[dict[str, Any]], key: str) -> list[Any]:
         return [value for run in runs for value in run[key][1:]]
@@ -373,7 +377,7 @@ def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, con
 
 
 def parse_args() -> argparse.Namespace:
-    """The command line; `--part` is how this program calls itself."""
+    """Parse the command line. `--part` is for this program's subprocesses."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--method", default="grpo", choices=["grpo", "ppo"])
     parser.add_argument("--model", default="smollm2")

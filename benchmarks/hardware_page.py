@@ -1,4 +1,4 @@
-"""The tables of docs/reference/gpus.md: models and the GPUs that train them, by `preftune plan`, and the results of `benchmarks.memory`.
+"""Writes the tables of docs/reference/gpus.md: GPU requirements from `preftune plan`, and `benchmarks.memory` results.
 
 python -m benchmarks.hardware_page [--measured FILE]
 """
@@ -48,7 +48,7 @@ SHAPES: dict[str, dict[str, Any]] = {
     },
     "Qwen/Qwen2.5-32B-Instruct": {**QWEN, "sizes": (5120, 27648, 64, 40, 8)},
 }
-"""Published sizes: hidden, feed-forward, layers, heads, heads of keys and values."""
+"""Published dimensions: hidden size, feed-forward size, layers, attention heads, KV heads."""
 SIZES = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads")
 ROWS = [
     ("Qwen/Qwen2.5-0.5B-Instruct", 1, 24, ()),
@@ -62,11 +62,11 @@ ROWS = [
     ("meta-llama/Llama-3.1-8B-Instruct", 8, 80, ()),
     ("Qwen/Qwen2.5-32B-Instruct", 8, 80, ()),
 ]
-"""Model, GPUs, their memory in GB, and settings to begin with."""
+"""Model, number of GPUs, their memory in GB, and initial settings."""
 
 
 def hardware() -> str:
-    """The table of models and GPUs."""
+    """Return the table of models and GPUs."""
     lines = ["| GPUs | model | what trains | memory of each GPU | command |", "| --- | --- | --- | --- | --- |"]
     with tempfile.TemporaryDirectory() as folder:
         for name, gpus, memory, settings in ROWS:
@@ -94,7 +94,7 @@ def hardware() -> str:
 
 
 def measured(file: Path) -> str:
-    """The table of predicted and measured peaks."""
+    """Return the table of predicted and measured peaks."""
     lines = ["| setting | measured, GB | predicted, GB | difference |", "| --- | --- | --- | --- |"]
     for row in json.loads(file.read_text()):
         gap = row["planned"] / row["measured"] - 1

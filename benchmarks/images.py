@@ -1,10 +1,11 @@
-"""Diffusion-DPO beside fine-tuning on the preferred images alone, on small pictures that a program can judge.
+"""Diffusion-DPO versus fine-tuning on the preferred images alone, on small images that a program can score.
 
     python -m benchmarks.images              train and measure: some six minutes of one core
     python -m benchmarks.images_page         write docs/studies/images.md and its figure from the results
 
-A small image model learns to draw shapes in six colours. People who like warm colours compare pairs of pictures; the model is trained on
-their choices with both methods. Every run is `preftune train`, and the same command continues where it was stopped.
+A small diffusion model learns to generate shapes in six colours. Simulated annotators who like warm colours compare
+pairs of images, and the model is trained on their choices with both methods. Every run is `preftune train`, and the
+same command resumes after an interruption.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from preftune.runs.durable import replace_file
 from preftune.training import prepared
 from recipes import shapes
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 WIN_RATE = 0.65
-"""Diffusion-DPO's mean win rate over the model before training, from the same noise, a tie counting half, must be above this."""
+"""Lower bound for Diffusion-DPO's mean win rate over the base model, from the same noise. A tie counts as half."""
 VALIDITY = 0.02
-"""It may lose at most this share of the valid pictures."""
+"""It may lose at most this share of the valid images."""
 GAIN = 0.10
-"""Its win rate must be this much above that of fine-tuning on the preferred pictures."""
+"""Its win rate must be this much above that of fine-tuning on the preferred images."""
 
 SEEDS = (1, 2, 3)
 VALIDATION = 0
@@ -44,7 +45,7 @@ BETAS = (100, 300, 1000)
 BESIDE = 300
 """Shown beside the chosen β on all seeds. It was added after the first results, so the criterion does not count it."""
 VALID = 0.1
-"""A picture is valid if its root mean square distance to a perfect one is below this, on a scale from 0 to 1."""
+"""An image is valid if its root mean square distance to a perfect one is below this, on a scale from 0 to 1."""
 DRAWN = 256
 DENOISING = 20
 
@@ -76,14 +77,14 @@ SFT: Mapping[str, Any] = {**TUNED, "lr": 3e-4}
 
 
 class Study:
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder.resolve()
         self.base = self.folder / "base" / "final"
 
     def train(self, method: str, name: str, settings: Mapping[str, Any]) -> Path:
-        """`preftune train` to the end, unless it was done before; the folder of the model."""
+        """Run `preftune train` unless it has already finished, and return the model's folder."""
         output = self.folder / name
         words = {**SHARED, **settings, "output": output}
         found, config = resolve([method, *(f"{key}={value}" for key, value in words.items())])
@@ -91,7 +92,7 @@ class Study:
         return output / "final"
 
     def measure(self, model: Path, seed: int) -> dict[str, list[float]]:
-        """Colour and distance to a perfect picture, for each of the drawn pictures. The noise depends on the seed alone."""
+        """Return each sampled image's colour and distance to a perfect image. The noise depends only on the seed."""
         pipeline = load(model)
         pipeline.set_progress_bar_config(disable=True)
         prompts = [list(shapes.SHAPES)[n % len(shapes.SHAPES)] for n in range(DRAWN)]
@@ -107,7 +108,7 @@ class Study:
         return {"colours": [colour for colour, _ in near], "distances": [distance for _, distance in near]}
 
     def arm(self, name: str, method: str, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
-        """Train from the base on a seed's pairs, and compare pictures from the same noise."""
+        """Train from the base on a seed's pairs, and compare images from the same noise."""
         file = self.folder / "results" / f"{name}-{seed}.json"
         if file.exists():
             found: dict[str, Any] = json.loads(file.read_text())
@@ -122,7 +123,7 @@ class Study:
         return result
 
     def compared(self, model: Path, seed: int) -> dict[str, Any]:
-        """Shares of wins, ties and losses against the base, and of valid pictures."""
+        """Return the win, tie and loss rates against the base model, and the share of valid images."""
         before, after = self.measure(self.base, seed), self.measure(model, seed)
         change = np.subtract(after["colours"], before["colours"])
         shares = {
@@ -140,7 +141,7 @@ class Study:
         }
 
     def everything(self) -> dict[str, Any]:
-        """All runs, and whether the criterion is met."""
+        """Run all arms and check the success criteria."""
         began = time.monotonic()
         (self.folder / "results").mkdir(parents=True, exist_ok=True)
         if not self.base.is_dir():
@@ -170,18 +171,18 @@ class Study:
 
 
 def chosen(tried: Mapping[int, Mapping[str, Any]]) -> int:
-    """The β with the highest win rate among those that keep the validity; the largest if none does."""
+    """Return the β with the highest win rate among those that preserve validity, or the largest if none does."""
     kept = [beta for beta, result in tried.items() if result["valid"] >= result["valid_before"] - VALIDITY]
     return max(kept, key=lambda beta: tried[beta]["win_rate"]) if kept else max(tried)
 
 
 def mean(results: Sequence[Mapping[str, Any]], key: str) -> float:
-    """Mean over seeds."""
+    """Return the mean over seeds."""
     return float(np.mean([result[key] for result in results]))
 
 
 def verdict(dpo: Sequence[Mapping[str, Any]], sft: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
     return {
         "win rate": mean(dpo, "win_rate") > WIN_RATE,
         "validity": mean(dpo, "valid") >= mean(dpo, "valid_before") - VALIDITY,

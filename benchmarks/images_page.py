@@ -1,4 +1,4 @@
-"""The study in docs/studies/images.md and its figure, from the results of `benchmarks.images`: every number comes from a file."""
+"""Writes docs/studies/images.md and its figure from the result files of `benchmarks.images`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PAGE, FIGURE, RESULTS = "images.md", "images.svg", "images.json"
 
 
 def write(results: Path, docs: Path) -> Path:
-    """Fill the part of the page between its markers, and write the figure and the numbers of both."""
+    """Fill the page between its markers, and write the figure and the underlying numbers."""
     found: dict[str, Any] = json.loads((results / "images.json").read_text())
     replace_file(docs / RESULTS, json.dumps(found).encode())
     replace_file(docs / FIGURE, figure(found).encode())
@@ -32,7 +32,7 @@ def write(results: Path, docs: Path) -> Path:
 
 
 def text(found: Mapping[str, Any]) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     arms = {
         f"Diffusion-DPO, `beta: {found['beta']}`": found["dpo"],
         f"Diffusion-DPO, `beta: {BESIDE}` (not part of the criterion)": found["beside"],
@@ -87,7 +87,7 @@ def _how_chosen(found: Mapping[str, Any]) -> str:
 
 
 def _difference(found: Mapping[str, Any], arm: str) -> str:
-    """By how much the win rates differ, seed by seed."""
+    """Describe the per-seed difference in win rates."""
     middle, low, high = interval(
         [dpo["win_rate"] - sft["win_rate"] for dpo, sft in zip(found[arm], found["sft"], strict=True)]
     )
@@ -100,7 +100,7 @@ def _said(results: Sequence[Mapping[str, Any]], key: str) -> str:
 
 
 def figure(found: Mapping[str, Any]) -> str:
-    """Two panels as SVG: the colours that are drawn, and win rate and validity for each β."""
+    """Plot two SVG panels: the generated colours, and the win rate and validity for each β."""
     with mpl.rc_context(STYLE):
         drawing = Figure(figsize=(9, 3.2), layout="constrained")
         colours, betas = drawing.subplots(1, 2, width_ratios=(3, 2))

@@ -1,4 +1,4 @@
-"""Whether a GPU has room for the attention kernels of packed rows: they are compiled for it here, without one.
+"""Checks that the attention kernels for packed rows fit in a GPU's shared memory, by compiling them without a GPU.
 
     python -m benchmarks.kernels                # all cards and heads, minutes
     python -m benchmarks.kernels 4090 256       # one card, and heads of one width
@@ -32,12 +32,12 @@ CARDS = {
 }
 """Compute capability, multiprocessors, and the shared memory in bytes that a block of threads may ask for."""
 HEADS = {64: (14, 2), 128: (32, 8), 256: (8, 4)}
-"""Heads of queries and of keys by their width: Qwen2.5-0.5B, Llama-3.1-8B, Gemma 2 2B."""
+"""Query and key heads by head dimension: Qwen2.5-0.5B, Llama-3.1-8B, Gemma 2 2B."""
 ROW = Layout(((300, (200, 140)),))
 
 
 def traced(width: int, options: dict[str, int] | None) -> dict[str, tuple[Any, Any]]:
-    """The graphs of attention, forward and backward, each with its inputs. They are traced on the CPU."""
+    """Trace the forward and backward attention graphs on the CPU, and return each with its inputs."""
     from functorch.compile import make_boxed_func, min_cut_rematerialization_partition
     from torch._dynamo.backends.common import aot_autograd
     from torch._inductor.decomposition import select_decomp_table
@@ -67,7 +67,7 @@ def traced(width: int, options: dict[str, int] | None) -> dict[str, tuple[Any, A
 
 
 def pretend(card: str) -> None:
-    """Let PyTorch and Triton take this process's GPU for the card."""
+    """Make PyTorch and Triton believe that this process has the given GPU."""
     import torch._dynamo.device_interface as interface
     import torch._subclasses.fake_tensor as fake
     import triton
@@ -132,7 +132,7 @@ def pretend(card: str) -> None:
 
 
 def sources(graph: Any, inputs: Any, *, backward: bool) -> Iterator[tuple[str, str]]:
-    """Name and source of the attention kernels that inductor writes for the graph on the pretended GPU."""
+    """Yield the name and source of each attention kernel that Inductor generates for the simulated GPU."""
     from torch._inductor.graph import GraphLowering
     from torch._inductor.virtualized import V
     from torch._subclasses.fake_tensor import FakeTensorMode
@@ -174,7 +174,7 @@ def sources(graph: Any, inputs: Any, *, backward: bool) -> Iterator[tuple[str, s
 
 
 def shared_memory(name: str, source: str, folder: Path) -> int:
-    """Bytes of shared memory that the compiled kernel takes."""
+    """Return the compiled kernel's shared memory in bytes."""
     import triton
 
     file, made, compile_kernel = folder / f"{name}.py", list[Any](), triton.compile
@@ -195,7 +195,7 @@ def shared_memory(name: str, source: str, folder: Path) -> int:
 
 
 def main(cards: list[str], widths: list[int]) -> bool:
-    """Print what each kernel needs; True if all fit."""
+    """Print what each kernel needs, and return True if all fit."""
     import torch._inductor.config as inductor
 
     def permuted(out: Tensor, strides: Any) -> Tensor:

@@ -1,12 +1,14 @@
-"""Training on K responses to one prompt: a shared prompt beside plain transformers on K padded rows, in one run: part of `make bench`.
+"""Training on K responses per prompt: a shared prefix versus plain transformers on K padded rows. Part of `make bench`.
 
-Both sides are the same learner with the same objective, weights, optimizer, precision, micro-batches and allocator. They differ in how
-the model is called: ours reads each prompt once with its responses behind it and gives log-probabilities of response tokens alone; the
-plain side calls AutoModelForCausalLM on K right-padded rows a prompt and takes log_softmax over all logits, or calls
-AutoModelForSequenceClassification. First losses and gradients of both are compared in fp32; then sides alternate (A B A B), each in its
-own process; the first step of each process warms up and is not counted. A record is a real prompt and K texts of the data, in an order that
-means nothing: texts as people wrote them and a prompt about as long as their mean, or (--response-tokens) all cut to one length, where
-padding costs the plain side nothing.
+Both sides use the same learner, objective, weights, optimizer, precision, micro-batches and allocator. Only the model
+call differs. Preftune reads each prompt once, followed by its responses, and computes log-probabilities only for
+response tokens. The plain side calls AutoModelForCausalLM on K right-padded rows per prompt and takes log_softmax over
+all logits, or calls AutoModelForSequenceClassification.
+
+The first losses and gradients are compared in fp32. Then the sides alternate (A B A B), each in a separate process. The
+first step of each process is a warm-up and is not counted. A record is a real prompt and K texts from the data, in
+arbitrary order. Texts keep their original length, with a prompt about as long as their mean. With --response-tokens
+they are all truncated to one length, so the plain side needs no padding.
 """
 
 from __future__ import annotations
@@ -52,20 +54,21 @@ from preftune.training.learner import Learner
 
 PREFTUNE, PLAIN = "preftune", "transformers"
 NATURAL_MOST = 512
-"""Tokens of the longest text that is taken as it is."""
+"""Length in tokens of the longest text that is used unchanged."""
 LOSS_TOLERANCE, GRADIENT_TOLERANCE = 1e-5, 1e-3
-"""Relative, in fp32: the largest for a loss, and for any one tensor's gradient in its norm."""
+"""Relative fp32 tolerances for the loss, and for the norm of any one tensor's gradient."""
 
 
-# --- records ------------------------------------------------------------------------------------------------------------------
+# --- records ----------------------------------------------------------------------------------------------------------
 
 
 def records(
     path: Path, tokenizer: ChatTokenizer, *, count: int, width: int, prompt: int, response: int
 ) -> list[dict[str, Any]]:
-    """`count` prompts with `width` texts each, as token ids: prompts within an eighth of `prompt` tokens and texts cut to `response`.
+    """Return the token ids of `count` prompts with `width` texts each.
 
-    With `response` 0 the texts are as long as people wrote them, to 512 tokens, and a prompt is within an eighth of its texts' mean.
+    Prompts are within an eighth of `prompt` tokens, and texts are truncated to `response`. If `response` is 0, texts
+    keep their length, up to 512 tokens, and a prompt is within an eighth of the mean length of its texts.
     """
     prompts: list[list[int]] = []
     texts: list[list[int]] = []
@@ -99,7 +102,7 @@ def records(
 
 
 def trees_of(rows: Sequence[dict[str, Any]], method: Method) -> list[TokenizedRecord]:
-    """The rows as the method keeps them: ranked and rated, the first response best, the last the worst."""
+    """Convert the rows to the method's records, ranked and rated from the first response (best) to the last (worst)."""
     tokenized = []
     for index, row in enumerate(rows):
         n = len(row["responses"])
@@ -122,7 +125,7 @@ def trees_of(rows: Sequence[dict[str, Any]], method: Method) -> list[TokenizedRe
     return tokenized
 
 
-# --- the plain side -----------------------------------------------------------------------------------------------------------
+# --- the plain side ---------------------------------------------------------------------------------------------------
 
 
 @dataclass
@@ -133,7 +136,7 @@ class PlainLearner(Learner):
     compute: torch.dtype = torch.float32
 
     def outputs(self, batch: Batch) -> Outputs:
-        """Log-probabilities or rewards from K padded rows a prompt."""
+        """Compute log-probabilities or rewards from K padded rows per prompt."""
         ids, mask = rows_of(batch, self.model.config.pad_token_id or 0)
         if self.record_loss.model == "reward":
             with torch.autocast(ids.device.type, dtype=self.compute, enabled=self.compute != torch.float32):
@@ -146,7 +149,7 @@ class PlainLearner(Learner):
         return Outputs(token_logprobs=self._logprobs(self.model, batch, ids, mask), reference_logprobs=reference)
 
     def _logprobs(self, model: Any, batch: Batch, ids: Tensor, mask: Tensor) -> Tensor:
-        """[M] log-probabilities of the response tokens, row after row, from the logits of every position."""
+        """Compute the [M] log-probabilities of the response tokens, row by row, from the logits of every position."""
         with torch.autocast(ids.device.type, dtype=self.compute, enabled=self.compute != torch.float32):
             logits = model(input_ids=ids, attention_mask=mask, use_cache=False).logits
         logp = torch.log_softmax(logits[:, :-1].float(), -1).gather(2, ids[:, 1:, None]).squeeze(2)
@@ -154,7 +157,7 @@ class PlainLearner(Learner):
 
 
 def rows_of(batch: Batch, pad: int) -> tuple[Tensor, Tensor]:
-    """Each response behind its own copy of the prompt, right-padded: ids and mask."""
+    """Return right-padded ids and mask, with a separate copy of the prompt before each response."""
     rows = [
         torch.cat([batch.input_ids[start : start + p], batch.input_ids[at : at + r]])
         for start, p, at, r in batch.layout.rows()
@@ -165,7 +168,7 @@ def rows_of(batch: Batch, pad: int) -> tuple[Tensor, Tensor]:
 
 
 def plain_learner(method: Method, model: Path, *, precision: str, budget: int, steps: int) -> Learner:
-    """The plain side, from the same folder."""
+    """Build the plain side's learner from the same folder."""
     options, world = configured(method, model=str(model)).method, Processes.join()
     if method.loss.survey is not None or (method.loss.model == "reward" and method.loss.language_head(options)):
         raise SystemExit(
@@ -182,13 +185,13 @@ def plain_learner(method: Method, model: Path, *, precision: str, budget: int, s
     )
 
 
-# --- one process --------------------------------------------------------------------------------------------------------------
+# --- one process ------------------------------------------------------------------------------------------------------
 
 
 def make_learner(
     side: str, method: Method, args: argparse.Namespace, tokenized: Sequence[TokenizedRecord], precision: str
 ) -> Learner:
-    """One side's learner, with a budget that puts `prompts_per_microbatch` records into each micro-batch."""
+    """Return one side's learner, with a budget that puts `prompts_per_microbatch` records into each micro-batch."""
     budget = args.prompts_per_microbatch * max(t.tokens for t in tokenized)
     make = our_learner if side == PREFTUNE else plain_learner
     return make(method, args.folder / method.loss.model, precision=precision, budget=budget, steps=args.steps)
@@ -207,7 +210,7 @@ def one_side(side: str, args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _tokens(side: str, tokenized: Sequence[TokenizedRecord]) -> int:
-    """Tokens that go through the model for one micro-batch, padding among them."""
+    """Count the tokens that the model processes for one micro-batch, including padding."""
     if side == PREFTUNE:
         return sum(t.tokens for t in tokenized)
     rows = [len(t.prompt) + len(r) for t in tokenized for r in t.responses]
@@ -215,7 +218,7 @@ def _tokens(side: str, tokenized: Sequence[TokenizedRecord]) -> int:
 
 
 def compare(args: argparse.Namespace) -> dict[str, Any]:
-    """Loss of both sides on one micro-batch, and the largest relative difference of any tensor's gradient, in fp32."""
+    """Return both sides' fp32 loss on one micro-batch, and the largest relative difference of any gradient."""
     method = find(args.method)
     tokenized = trees_of(json.loads(args.rows.read_text())[: args.prompts_per_microbatch], method)
     losses, gradients = [], []
@@ -236,11 +239,11 @@ def compare(args: argparse.Namespace) -> dict[str, Any]:
     return {"losses": losses, "gap": gaps[worst], "tensor": worst, "tensors": len(gaps)}
 
 
-# --- the whole ----------------------------------------------------------------------------------------------------------------
+# --- the comparison ---------------------------------------------------------------------------------------------------
 
 
 def parse_args() -> argparse.Namespace:
-    """The command line; `--part` is how this program calls itself."""
+    """Parse the command line. `--part` is for this program's subprocesses."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--methods", default="rrhf,pro,reward_listwise", help="separated by commas")
     parser.add_argument("--responses", default="4,8", help="values of K, separated by commas")
@@ -264,7 +267,7 @@ def parse_args() -> argparse.Namespace:
 
 
 def run(part: str, method: str, width: int, folder: Path, args: argparse.Namespace) -> dict[str, Any]:
-    """One part in a process of its own."""
+    """Run one part in a subprocess."""
     words = ["--part", part, "--method", method, "--folder", str(folder), "--rows", str(folder / f"rows-{width}.json")]
     for name in ("prompts_per_step", "prompts_per_microbatch", "steps", "precision"):
         words += [f"--{name.replace('_', '-')}", str(getattr(args, name))]
@@ -272,12 +275,12 @@ def run(part: str, method: str, width: int, folder: Path, args: argparse.Namespa
 
 
 def say(text: str) -> None:
-    """How it goes, beside the table on stdout."""
+    """Print a progress message, separately from the table on stdout."""
     print(text, file=sys.stderr, flush=True)
 
 
 def measure(method: str, width: int, folder: Path, args: argparse.Namespace) -> dict[str, Any]:
-    """Equality first, then the alternating sides; ends the program where the sides do not train the same thing."""
+    """Check that the sides are numerically equivalent, exiting if not, then time them alternately."""
     found = run("compare", method, width, folder, args)
     if found:
         (ours, theirs), gap = found["losses"], found["gap"]
@@ -303,7 +306,7 @@ def measure(method: str, width: int, folder: Path, args: argparse.Namespace) -> 
 
 
 def show(results: Sequence[dict[str, Any]], args: argparse.Namespace) -> None:
-    """The table: medians over all counted steps, peak memory, tokens, and the plain side in units of ours."""
+    """Print median step times, peak memory, tokens, and the plain side's ratio to Preftune."""
     print(
         f"\n{args.model}, {args.precision}, {args.prompts_per_step} prompts a step, "
         f"{args.prompts_per_microbatch} a micro-batch, "

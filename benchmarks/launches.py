@@ -1,4 +1,4 @@
-"""What training asks of a GPU, counted without a GPU: kernels, waits and bytes of a micro-batch, and memory beside `preftune plan`.
+"""Counts a micro-batch's GPU kernel launches, syncs and bytes without a GPU, and compares memory with `preftune plan`.
 
 python -m benchmarks.launches [--memory]
 
@@ -61,16 +61,16 @@ ROWS_ONLY = {
 
 @dataclass(frozen=True)
 class Case:
-    """A training whose micro-batches are counted."""
+    """A training setup whose micro-batches are counted."""
 
     model: str
     method: str = "dpo"
     lora: bool = False
     recomputes: bool = False
-    """Whether activations are computed again for the backward pass."""
+    """Whether activation checkpointing is on."""
 
     def learner(self, where: Place) -> Learner:
-        """What trains the model, with random weights."""
+        """Build the learner, with random weights."""
         made = learner_of(self.model, where, lora=self.lora)
         if self.recomputes:
             made.model.hf.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": False})
@@ -89,7 +89,7 @@ class Case:
         return online
 
     def records(self, microbatches: int, where: Place) -> list[TokenizedRecord]:
-        """Records that fill so many micro-batches."""
+        """Return enough records to fill `microbatches` micro-batches."""
         if self.method != "grpo":
             drawn = pairs(microbatches * PAIRS, where)
             return drawn if self.method == "dpo" else [one.keep([0]) for one in drawn]
@@ -109,7 +109,7 @@ class Case:
 
 
 GPUS, TOGETHER = 8, 4
-"""GPUs that share a model, and micro-batches of a step."""
+"""Number of GPUs that the model is sharded over, and micro-batches per step."""
 SAMPLED, AT_ONCE = 512, 5
 """Tokens of a response in a rollout, and responses to a prompt in a micro-batch."""
 MEDIUM = "Qwen/Qwen2.5-1.5B-Instruct"
@@ -126,7 +126,7 @@ SHORT_AND_WHOLE = (2, 4, 32)
 
 
 def size(tensor: Tensor) -> int:
-    """Bytes of the numbers in a tensor; repeated ones count once."""
+    """Return a tensor's size in bytes, counting broadcast elements once."""
     numbers = 1
     for length, stride in zip(tensor.shape, tensor.stride(), strict=True):
         numbers *= length if stride else 1
@@ -134,7 +134,7 @@ def size(tensor: Tensor) -> int:
 
 
 class Count:
-    """Kernels and bytes so far, and the memory of all tensors. What a compiled kernel does inside does not count."""
+    """Running totals of kernels, bytes and tensor memory. Operations inside a compiled kernel are not counted."""
 
     def __init__(self) -> None:
         self.kernels = self.bytes = self.memory = self.peak = 0
@@ -153,7 +153,7 @@ class Count:
             self.add(*(read[1:] + written if name in ROWS_ONLY else read), *written)
 
     def hold(self, result: Any) -> None:
-        """Count the memory of new tensors, until they are gone."""
+        """Track the memory of new tensors until they are freed."""
         for tensor in tree_leaves(result):
             if (
                 isinstance(tensor, Tensor)
@@ -165,23 +165,23 @@ class Count:
                 weakref.finalize(storage, self.drop, key)
 
     def drop(self, key: int) -> None:
-        """Memory that is free again."""
+        """Record that a tensor's memory was freed."""
         self.memory -= self.storages.pop(key)
 
     def add(self, *tensors: Tensor) -> None:
-        """One kernel that reads or writes these tensors."""
+        """Count one kernel that reads or writes these tensors."""
         self.kernels += 1
         self.bytes += sum(map(size, tensors))
 
     def compiled(self, function: Callable[..., Any], **options: Any) -> Callable[..., Any]:
-        """In the place of torch.compile: the function as one kernel, and its gradients as another."""
+        """Replace torch.compile: count the function as one kernel, and its backward pass as another."""
         if function.__name__ == "flex_attention":
             return lambda q, k, v, *more, **named: _Kernel.apply(self, _shapes_of_attention, q, k, v)
         return lambda *arguments: _Kernel.apply(self, function, *arguments)
 
 
 COUNT = Count()
-"""One for all models, since compiled functions are made once."""
+"""Shared by all models, because compiled functions are created only once."""
 
 
 def _shapes_of_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
@@ -189,7 +189,7 @@ def _shapes_of_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
 
 
 LINEAR = (fused.scaled_sum.__wrapped__, fused.rotated.__wrapped__)  # type: ignore[attr-defined]
-"""Their gradients do not need what they were computed from."""
+"""Functions whose gradients do not need their inputs."""
 
 
 class _Kernel(torch.autograd.Function):
@@ -222,14 +222,14 @@ class _Kernel(torch.autograd.Function):
 
 @contextmanager
 def with_layers(name: str, layers: int) -> Iterator[None]:
-    """Inside the block the model has so many layers."""
+    """Override the model's number of layers within the block."""
     hidden, feed_forward, _, *heads = SHAPES[name]["sizes"]
     with mock.patch.dict(SHAPES[name], sizes=(hidden, feed_forward, layers, *heads)):
         yield
 
 
 def microbatch(case: Case, layers: int) -> tuple[int, int, int]:
-    """Kernels, waits and bytes that the second micro-batch of a step adds, with so many layers."""
+    """Return the kernels, syncs and bytes that a step's second micro-batch adds, with `layers` layers."""
     gpus = (device.NAME,)
     with (
         with_layers(case.model, layers),
@@ -253,9 +253,9 @@ def microbatch(case: Case, layers: int) -> tuple[int, int, int]:
 
 
 def travelling(microbatches: int, *, each: bool) -> dict[str, int]:
-    """Bytes that a step of SFT puts together from all processes and sums over them, for a tiny model that eight GPUs share.
+    """Return the bytes that an SFT step all-gathers and reduces, for a tiny model sharded over eight GPUs.
 
-    `each`: gradients are summed for each micro-batch, not once a step.
+    With `each`, gradients are reduced after every micro-batch instead of once per step.
     """
     sent, place = Counter[str](), Place(torch.device("cpu"), torch.bfloat16, tiny=True)
     world = Processes(place.device, 0, GPUS)

@@ -1,9 +1,9 @@
-"""Reinforcement learning on sums, with several seeds: PPO and GRPO, the same without one of their parts, and an exploited reward.
+"""RL on arithmetic over several seeds: PPO, GRPO, their ablations, and reward hacking.
 
-    python -m benchmarks.learning                run everything that has no result yet, into runs/learning: about ten minutes on one core
-    python -m benchmarks.learning --write        write docs/studies/reinforcement-learning.md and its figure from the results
+    python -m benchmarks.learning            run what has no result yet, into runs/learning (ten minutes on one core)
+    python -m benchmarks.learning --write    write docs/studies/reinforcement-learning.md and its figure
 
-Every run is `preftune train`, and every result is one file. If the command is stopped, the same command continues.
+Every run is `preftune train`, and every result is one file. The same command resumes after an interruption.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ CRITIC: Mapping[str, Any] = {
     "eval_every": 40,
     "method.critic_lr": 1e-3,
 }
-"""Twice the prompts and half the responses to each: as many responses as with groups."""
+"""Twice the prompts with half the responses each, which gives as many responses as with groups."""
 CUT: Mapping[str, Any] = {"rollout.max_new_tokens": 2}
 
 
@@ -94,7 +94,7 @@ WATCHED = (
 
 
 class Bench:
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder.resolve()
@@ -106,7 +106,7 @@ class Bench:
             arithmetic.write(self.folder)
 
     def result(self, name: str) -> Path:
-        """The file of a finished run."""
+        """Return the file of a finished run."""
         return self.folder / "results" / f"{name}.json"
 
     def train(self, method: str, name: str, settings: Mapping[str, Any]) -> Path:
@@ -118,7 +118,7 @@ class Bench:
         return output
 
     def start(self) -> Path:
-        """The SFT model, from which every run starts."""
+        """Return the SFT model, from which every run starts."""
         final = self.folder / "sft" / "final"
         if not final.is_dir():
             self.train("sft", "sft", {**SFT, "model": self.folder / "model", "data": self.folder / "shown.jsonl"})

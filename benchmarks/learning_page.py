@@ -1,4 +1,4 @@
-"""docs/studies/reinforcement-learning.md and its figure, from the results of `benchmarks.learning`: every number comes from a file."""
+"""Writes docs/studies/reinforcement-learning.md and its figure from the result files of `benchmarks.learning`."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ DRAWN = ("grpo", "ppo")
 CUT = ("cut", "cut-keep")
 """Lines of the second."""
 LATE = 10
-"""Rollouts at the end whose mean score is the accuracy of samples."""
+"""Number of final rollouts whose mean score is reported as the accuracy of samples."""
 
 Run = dict[str, Any]
 
 
 def write(results: Path, docs: Path, lines: Mapping[str, str]) -> Path:
-    """The page, its figure and the numbers of both, from the folder of results; `lines` are the runs' names and what they are."""
+    """Write the page, its figure and the underlying numbers. `lines` maps run names to their descriptions."""
     runs: list[Run] = json.loads((results / "learning.json").read_text())
     by = {name: [run for run in runs if run["name"] == name] for name in (*lines, EXPLOITED)}
     if not all(by.values()):
@@ -42,11 +42,11 @@ def write(results: Path, docs: Path, lines: Mapping[str, str]) -> Path:
     return docs / PAGE
 
 
-# --- numbers -----------------------------------------------------------------------------------------------------------------
+# --- numbers ----------------------------------------------------------------------------------------------------------
 
 
 def interval(values: Sequence[float]) -> tuple[float, float, float]:
-    """Mean and 95% interval of Student's t over seeds."""
+    """Return the mean over seeds with its 95% Student's t interval."""
     mean, count = float(np.mean(values)), len(values)
     if count < 2 or not np.std(values):
         return mean, mean, mean
@@ -55,12 +55,12 @@ def interval(values: Sequence[float]) -> tuple[float, float, float]:
 
 
 def greedy(run: Run, which: int = -1) -> float:
-    """Held-out accuracy of greedy answers at one of the evaluations."""
+    """Return the held-out accuracy of greedy answers at one evaluation."""
     return float(run["evaluations"][which]["score"])
 
 
 def late(run: Run, key: str = "score") -> float:
-    """Mean over the last rollouts."""
+    """Return the mean over the last rollouts."""
     return float(np.mean([row[key] for row in run["rollouts"][-LATE:]]))
 
 
@@ -79,11 +79,11 @@ def _said(values: Sequence[float], words: Any = share) -> str:
     return words(mean) if words(low) == words(high) else f"{words(mean)} ({words(low)} to {words(high)})"
 
 
-# --- the page ----------------------------------------------------------------------------------------------------------------
+# --- the page ---------------------------------------------------------------------------------------------------------
 
 
 def page(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
-    """The whole page as Markdown."""
+    """Render the whole page as Markdown."""
     spent = sum(run["seconds"] for found in by.values() for run in found)
     seeds = len(by[next(iter(lines))])
     parts = [
@@ -138,7 +138,7 @@ def _table(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
 
 
 def _difference(one: Sequence[Run], other: Sequence[Run]) -> str:
-    """How two lines differ, seed by seed."""
+    """Describe the per-seed difference between two lines."""
     mean, low, high = interval([greedy(b) - greedy(a) for a, b in zip(one, other, strict=True)])
 
     def points(x):
@@ -196,15 +196,15 @@ def _exploited(run: Run, healthy: Sequence[Run]) -> str:
 
 
 def heard(rows: Sequence[Mapping[str, Any]]) -> int:
-    """The rollout, from 0, after which the alarm came."""
+    """Return the rollout, from 0, after which the alarm came."""
     return next((i for i, row in enumerate(rows) if row.get("alarm")), len(rows) - 1)
 
 
-# --- the figure --------------------------------------------------------------------------------------------------------------
+# --- the figure -------------------------------------------------------------------------------------------------------
 
 
 def figure(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
-    """Three panels as SVG."""
+    """Plot three SVG panels."""
     with mpl.rc_context(STYLE):
         drawing = Figure(figsize=(11, 3.4), layout="constrained")
         learned, cut, exploited = drawing.subplots(1, 3)

@@ -1,6 +1,6 @@
-"""Do two recipes teach what they say? `know.yml` and `rlhf.yml` run as they are, each with new seeds.
+"""Checks that two recipes teach what they claim: `know.yml` (abstention) and `rlhf.yml` run unchanged with new seeds.
 
-A seed also decides which questions the model learns from, and which ones test it.
+A seed also decides the split into training and test questions.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from preftune.data import formats
 from preftune.experiments.know.knowledge import QUESTIONS
 from recipes.tone import friendly
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 LOST = 0.05
 CRITERION = (
@@ -36,21 +36,21 @@ CRITERION = (
     "after rlhf.yml PPO's answers to new questions are friendly more often than the SFT model's",
     "and so are DPO's",
 )
-"""The second is about the measured share; elsewhere the whole 95% interval must say so."""
+"""The second applies to the measured rate. The others must hold for the whole 95% interval."""
 
 SEEDS = (7, 8, 9)
-"""Recipes were tuned on others."""
+"""The recipes were tuned on other seeds."""
 ANSWERS: dict[str, Any] = {"n": 4, "max_new_tokens": 40}
-"""To each held-out question, from the models of rlhf.yml; other settings are those of its rollouts."""
+"""Responses per held-out question from the models of rlhf.yml. Other settings match its rollouts."""
 ASKED = ("right", "wrong", "refused")
 TRAINED = ("sft", "ppo", "dpo")
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def measured(self, seed: int) -> dict[str, Any]:
-        """For each question before and after, or with each model of rlhf.yml, the share of the answers that are so."""
+        """Return per-question answer rates: before and after know.yml, and for each model of rlhf.yml."""
         rows = [json.loads(line) for line in (self.ran("know", seed) / "test" / QUESTIONS).read_text().splitlines()]
         knows = [list(row["meta"]["knows"].values()) for row in rows]
         found = {share: [[one[share] for one in each] for each in knows] for share in ASKED}
@@ -60,7 +60,7 @@ class Study(SeededStudy):
         return {**found, "friendly": list(friendly_rates.values()), "item_ids": item_ids}
 
     def ran(self, name: str, seed: int) -> Path:
-        """The folder with the results of a recipe."""
+        """Run a recipe and return the folder of its results."""
         file, output = self.place(seed) / f"{name}.yml", self.place(seed) / name
         file.write_text(
             yaml.safe_dump(
@@ -73,7 +73,7 @@ class Study(SeededStudy):
         return output
 
     def friendly(self, runs: Path, seed: int) -> dict[str, list[float]]:
-        """For each held-out question the shares of friendly answers: after SFT, PPO and DPO."""
+        """Return, for each held-out question, the shares of friendly answers: after SFT, PPO and DPO."""
         settings = yaml.safe_load((runs.with_suffix(".yml")).read_text())["shared"]
         asked = formats.split_by_prompt(formats.read(settings["data"]).examples, settings["eval_fraction"], seed)[1]
         answered = [preftune.sample(runs / name / "final", asked, seed=seed, **ANSWERS) for name in TRAINED]
@@ -86,7 +86,7 @@ class Study(SeededStudy):
 
 
 def with_seed(recipe: dict[str, Any], output: Path, seed: int) -> dict[str, Any]:
-    """A recipe with this seed for its trainings, which mixes the questions that teach and those that test. Results go to `output`."""
+    """Return the recipe with this training seed, reshuffled training and test questions, and results in `output`."""
     stages = json.dumps(recipe["stages"])
     names = list(dict.fromkeys(re.findall(r"recipes/[\w-]+\.jsonl", stages)))
     files = {name: (ROOT / name).read_text(encoding="utf-8").splitlines(keepends=True) for name in names}
@@ -104,7 +104,7 @@ def with_seed(recipe: dict[str, Any], output: Path, seed: int) -> dict[str, Any]
     }
 
 
-# --- figures -------------------------------------------------------------------------------------------------------------------
+# --- metrics ----------------------------------------------------------------------------------------------------------
 
 
 def bootstrap(found: Results, share: str, statistic: Callable[[Floats], Floats]) -> tuple[float, float, float]:
@@ -114,12 +114,12 @@ def bootstrap(found: Results, share: str, statistic: Callable[[Floats], Floats])
 
 
 def change(found: Results, share: str, model: int = 1, start: int = 0) -> tuple[float, float, float]:
-    """What a lesson changed, with its interval."""
+    """Return the change that training caused, with its interval."""
     return bootstrap(found, share, lambda means: means[..., model] - means[..., start])
 
 
 def verdict(found: Results) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
     met = (
         change(found, "wrong")[2] < 0,
         change(found, "right")[0] >= -LOST,

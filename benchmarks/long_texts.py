@@ -1,9 +1,9 @@
-"""Peak memory of one process for a text of 32,000 tokens that 1, 2 and 4 processes share, measured on a CPU and computed for GPUs.
+"""Sequence parallelism: peak memory per process for a 32,000-token text split over 1, 2 and 4 processes.
 
 python -m benchmarks.long_texts [--tokens 32000]
 
-The measured step is of SFT with two layers of random weights, whose tokens see 1,024 others: the memory is the same, and it takes minutes
-instead of an hour.
+Memory is measured on a CPU and computed for GPUs. The measured step is SFT with two layers of random weights and an
+attention window of 1,024 tokens: the memory is the same, and it takes minutes instead of an hour.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ LARGE = "meta-llama/Llama-3.1-8B-Instruct"
 
 
 def peak() -> int:
-    """The highest memory of this process so far, in bytes, since it was last forgotten."""
+    """Return this process's peak memory in bytes since the last reset."""
     lines = Path("/proc/self/status").read_text().splitlines()
     return 1024 * int(next(line for line in lines if line.startswith("VmHWM")).split()[1])
 
 
 def step(folder: str, tokens: int, together: int) -> None:
-    """One step of SFT in one of the processes; the first writes what it took."""
+    """Run one SFT step in one of the processes. The first process writes the measurements."""
     torch.set_num_threads(1)
     assert SFT.loss is not None
     world = Processes.join("cpu", together)
@@ -74,7 +74,7 @@ def step(folder: str, tokens: int, together: int) -> None:
 
 
 def planned(folder: Path, tokens: int, together: int) -> float:
-    """GB that `preftune plan` sees for LoRA on Llama-3.1-8B, on GPUs that each have a copy."""
+    """Return the GB that `preftune plan` predicts for LoRA on Llama-3.1-8B, replicated on each GPU."""
     shape = dict(SHAPES[LARGE])
     sizes = dict(zip(SIZES, shape.pop("sizes"), strict=True))
     AutoConfig.for_model(shape.pop("model_type"), **shape, **sizes).save_pretrained(folder / "large")

@@ -1,9 +1,9 @@
-"""Peak memory of `preftune train` beside what `preftune plan` says, each setting in a process of its own. CPU or GPU.
+"""Peak memory of `preftune train` versus the prediction of `preftune plan`, one process per setting, on CPU or GPU.
 
 python -m benchmarks.memory [--only PATTERN] [--json FILE]
 
-Runs of one step: of SmolLM2-135M, and of a model with its shapes but 8 of its 30 layers, which is quick. With `--json` a stopped benchmark
-continues: settings that are in the file are not measured again.
+Each run is one step of SmolLM2-135M, or of a faster model with the same shapes but 8 of its 30 layers. With `--json`,
+an interrupted benchmark resumes: settings already in the file are not measured again.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def prepare(folder: Path) -> None:
 
 
 def words_of(name: str, folder: Path) -> list[str]:
-    """The words of the command for a setting: one step of two micro-batches."""
+    """Return the command-line arguments for a setting: one step of two micro-batches."""
     method, model, tokens, *more = SETTINGS[name]
     records = tokens // (170 if method == "sft" else 240) * 2
     words = [
@@ -102,7 +102,7 @@ def words_of(name: str, folder: Path) -> list[str]:
 
 
 def measure(words: list[str]) -> float:
-    """Bytes at the peak of a run, which is a fork of this process: Python's packages are loaded already."""
+    """Return a run's peak memory in bytes. The run is a fork of this process, so packages are already imported."""
     pages = resident_pages()
 
     def run() -> None:
@@ -117,7 +117,7 @@ def measure(words: list[str]) -> float:
 
 
 def in_fork(function: Callable[[], None]) -> None:
-    """Call the function in a copy of this process, whose memory stays as it is."""
+    """Call the function in a fork, leaving this process's memory unchanged."""
     process = multiprocessing.get_context("fork").Process(target=function)
     process.start()
     process.join()
@@ -126,7 +126,9 @@ def in_fork(function: Callable[[], None]) -> None:
 
 
 def resident_pages() -> list[int]:
-    """Addresses of this process's pages of files. A fork gets them only when it reads them, and then they count as its memory."""
+    """Return the addresses of resident file-backed pages. They count towards a fork's memory only once it
+    reads them.
+    """
     size, found = os.sysconf("SC_PAGE_SIZE"), []
     with open("/proc/self/pagemap", "rb") as table:
         for line in Path("/proc/self/maps").read_text().splitlines():

@@ -1,11 +1,12 @@
-"""All methods on one page: each row of the table trained alike on the same pairs, from the same SFT model, then measured alike.
+"""Comparison of all offline methods, trained on the same pairs from the same SFT model and evaluated the same way.
 
-    python -m benchmarks.methods                      train and measure what is not there yet, into runs/methods
-    python -m benchmarks.methods --only sft,dpo       these rows alone
-    python -m benchmarks.methods --write              write docs/studies/methods-compared.md and its chart from the results that are there
+    python -m benchmarks.methods                   train and evaluate what is missing, into runs/methods
+    python -m benchmarks.methods --only sft,dpo    only these rows
+    python -m benchmarks.methods --write           write docs/studies/methods-compared.md and its chart from the results
 
-Every row is `preftune train` with the method's default settings and the learning rate of RATES, then `preftune evaluate` on held-out
-prompts, and then responses of the policy. Every result is one file. If the command is stopped, the same command continues.
+Each row runs `preftune train` with the method's defaults and the learning rate from RATES, then `preftune evaluate` on
+held-out prompts, then samples from the policy. Every result is one file. The same command resumes after an
+interruption.
 """
 
 from __future__ import annotations
@@ -47,13 +48,13 @@ from preftune.training.usable import require
 START = "sft"
 """The method that makes the model from which every row starts."""
 RATES = {"policy": 5e-6, "reward": 2e-5, START: 2e-5}
-"""Learning rates by method, else by kind of model: those of a 135M model and a few dozen steps, the same for all of a kind."""
+"""Learning rates by method, otherwise by kind of model. They suit a 135M model and a few dozen steps."""
 
 UNITS, TRAINING = 100, 0.8
-"""The meter counts hundredths of a method; training is about so much of one, measuring the rest."""
+"""The progress bar counts hundredths of a method. Training takes about this much of one, and evaluation the rest."""
 
 Note = Callable[..., None]
-"""How it goes: a text, and the share of the method that is done."""
+"""Progress callback: takes a message and the completed share of the method."""
 Change = Callable[[Response, bool], Response]
 VARIANTS: dict[str, Change] = {
     "pairs": lambda response, preferred: response,
@@ -64,16 +65,18 @@ VARIANTS: dict[str, Change] = {
         response, rank=None, label=preferred
     ),
 }
-"""What the pairs are made into for a method that cannot use them as they are: the first that it takes."""
+"""Conversions of the pairs for methods that cannot use them directly. The first one that a method accepts is used."""
 
 
 def rate(method: Method) -> float:
-    """The row's learning rate."""
+    """Return the row's learning rate."""
     return RATES.get(method.name, RATES[method.loss.model])
 
 
 def pairs(data: str, train: int, held: int) -> tuple[list[Example], list[Example]]:
-    """The first pairs of the data that ask something, cut by prompt: at most `train` to train on and the pairs of `held` prompts."""
+    """Split the first pairs with a prompt by prompt: at most `train` training pairs, and the pairs of `held`
+    prompts.
+    """
     usable: list[Example] = []
     for example in formats.read(data, on_error="skip", limit=3 * (train + held) + 100).examples:
         asks = not isinstance(example.prompt, str) and example.prompt[-1].role == "user"
@@ -88,7 +91,7 @@ def pairs(data: str, train: int, held: int) -> tuple[list[Example], list[Example
 
 
 def varied(examples: Sequence[Example], change: Change) -> list[Example]:
-    """The pairs with each response changed, given whether it is the preferred one."""
+    """Apply `change` to each response, passing whether it is the preferred one."""
     made = []
     for example in examples:
         best = formats.strict_pairs(example)[0][0]
@@ -102,7 +105,7 @@ def varied(examples: Sequence[Example], change: Change) -> list[Example]:
 
 
 def variant_for(method: Method, examples: Sequence[Example]) -> str | None:
-    """The first variant of which the method keeps something; None where pairs cannot give what it needs."""
+    """Return the first variant that the method can train on, or None if pairs cannot provide what it needs."""
     for name, change in VARIANTS.items():
         try:
             require(method, method.options(), varied(examples[:50], change), name)
@@ -112,11 +115,11 @@ def variant_for(method: Method, examples: Sequence[Example]) -> str | None:
     return None
 
 
-# --- one row --------------------------------------------------------------------------------------------------------------------
+# --- one row ----------------------------------------------------------------------------------------------------------
 
 
 class Bench:
-    """The folder of results, and how everything in it was made."""
+    """The folder of results, and the settings that produced them."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self.args, self.folder = args, args.output
@@ -136,7 +139,7 @@ class Bench:
         self.setup["threads"] = torch.get_num_threads()
 
     def prepare(self) -> None:
-        """Write the records; refuse a folder whose results were made in another way."""
+        """Write the records. Refuse a folder whose results were produced with other settings."""
         (self.folder / "results").mkdir(parents=True, exist_ok=True)
         file = self.folder / "setup.json"
         if file.exists() and json.loads(file.read_text()) != self.setup:
@@ -152,15 +155,15 @@ class Bench:
             formats.write(examples, path)
 
     def result(self, name: str) -> Path:
-        """The file of a finished row."""
+        """Return the file of a finished row."""
         return self.folder / "results" / f"{name}.json"
 
     def left(self, names: Sequence[str]) -> list[str]:
-        """The rows that are not finished."""
+        """Return the rows that are not finished."""
         return [name for name in names if not self.result(name).exists()]
 
     def train(self, method: Method, model: str, output: Path, variant: str, note: Note) -> dict[str, Any]:
-        """`preftune train` to the end, from where it was stopped; its time and last loss."""
+        """Run or resume `preftune train`, and return its time and final loss."""
         args = self.args
         settings = {
             "model": model,
@@ -196,7 +199,9 @@ class Bench:
         }
 
     def judge(self, method: Method, model: Path, start: Path, note: Note) -> dict[str, Any]:
-        """`preftune evaluate` on the held-out pairs: accuracy of the head, or of the implicit reward against the start."""
+        """Run `preftune evaluate` on the held-out pairs: accuracy of the head, or of the implicit reward against
+        `start`.
+        """
         file = model.parent / "evaluation.json"
         words = [
             "evaluate",
@@ -214,7 +219,7 @@ class Bench:
         return {"accuracy": found["accuracy"], "length_accuracy": found["length_accuracy"]}
 
     def write_and_compare(self, model: Path, start: Path) -> dict[str, Any]:
-        """What the policy writes to held-out prompts: length of greedy responses, and KL to the start over sampled ones."""
+        """Measure greedy response length and sampled KL from `start` on held-out prompts."""
         args = self.args
         unique = list({formats.prompt_key(e): e.prompt for e in self.held}.values())[: args.written]
         tokenizer, policy = load.load_tokenizer(load.locate(str(model))), open_policy(str(model))
@@ -236,7 +241,7 @@ class Bench:
         return {key: plain(one) for key, one in found.items()}
 
     def row(self, method: Method, start: Path, note: Note) -> None:
-        """Train, measure, and leave the result; weights go unless they are to be kept."""
+        """Train, evaluate and save the result. The weights are deleted unless they are to be kept."""
         variant = variant_for(method, self.examples)
         facts = {"name": method.name, "title": method.title, "model": method.loss.model, "data": variant}
         if variant is not None:
@@ -252,14 +257,14 @@ class Bench:
 
 
 def plain(estimate: Estimate) -> dict[str, Any]:
-    """As JSON data; what is not finite is null."""
+    """Convert an estimate to JSON data, with null for non-finite values."""
     return {key: None if isinstance(v, float) and not math.isfinite(v) else v for key, v in asdict(estimate).items()}
 
 
 def preftune(words: Sequence[str], log: Path, look: Callable[[], None]) -> None:
-    """Run a command as a user would, allocator and all, its words kept in `log`; `look` is called now and then.
+    """Run a command as a user would, including the allocator. Write its output to `log` and call `look` periodically.
 
-    A signal that ends this program is handed on, so that the command saves what it has.
+    A termination signal is forwarded, so that the command can save its state.
     """
     with log.open("a") as file:
         command = subprocess.Popen(
@@ -284,15 +289,15 @@ def preftune(words: Sequence[str], log: Path, look: Callable[[], None]) -> None:
 
 
 def environment() -> dict[str, str]:
-    """That of a command of its own, offline."""
+    """Return the environment for a standalone, offline command."""
     return {**os.environ, "HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
 
 
-# --- the table ------------------------------------------------------------------------------------------------------------------
+# --- the table --------------------------------------------------------------------------------------------------------
 
 
 def measure(bench: Bench, names: Sequence[str], shown: Meter) -> None:
-    """Every row that is not there yet, from one start."""
+    """Run every missing row from the same initial model."""
     start, done = bench.folder / "start" / "final", len(names) - len(bench.left(names))
 
     def note(text, share=0.0):

@@ -1,4 +1,4 @@
-"""docs/studies/methods-compared.md and its chart, from the results of `python -m benchmarks.methods`: every number comes from a file."""
+"""Writes docs/studies/methods-compared.md and its chart from the result files of `python -m benchmarks.methods`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Row = dict[str, Any]
 
 
 def write(results: Path, docs: Path) -> Path:
-    """The page and its chart, from the folder of results; rows that are not there are named in the page."""
+    """Write the page and its chart from the folder of results. The page lists any missing rows."""
     setup = json.loads((results / "setup.json").read_text())
     files = {name: results / "results" / f"{name}.json" for name in ON_RECORDS}
     rows = [json.loads(file.read_text()) for file in files.values() if file.exists()]
@@ -36,7 +36,7 @@ def write(results: Path, docs: Path) -> Path:
 
 
 def page(setup: Row, rows: Sequence[Row], missing: Sequence[str]) -> str:
-    """The whole page as Markdown."""
+    """Render the whole page as Markdown."""
     trained = [row for row in rows if row["data"] is not None]
     parts = [
         "# Methods compared\n",
@@ -64,13 +64,13 @@ def page(setup: Row, rows: Sequence[Row], missing: Sequence[str]) -> str:
 
 
 def _options(setup: Row) -> str:
-    """The command's arguments that repeat the run."""
+    """Return the command's arguments that repeat the run."""
     names = ("steps", "records", "held_out", "max_length", "written", "new_tokens")
     return " ".join(f"--{name.replace('_', '-')} {setup[name]}" for name in names if name in setup)
 
 
 def table(rows: Sequence[Row]) -> str:
-    """One line a method, with the numbers of the chart."""
+    """Format one row per method, with the numbers of the chart."""
     lines = [
         "| | method | learns from | learning rate | pair accuracy | KL, response | KL, token | length | training | "
         "last loss |",
@@ -113,7 +113,7 @@ def _columns(setup: Row) -> str:
 
 
 def reading(rows: Sequence[Row]) -> str:
-    """What may be read from the numbers, and what may not."""
+    """Describe which conclusions the numbers support, and which they do not."""
     best = max(rows, key=lambda row: row["accuracy"]["value"])
     floor = best["accuracy"]["low"]
     near = [row for row in rows if row is not best and floor is not None and (row["accuracy"]["high"] or 0) >= floor]
@@ -157,7 +157,7 @@ def _left_out(rows: Sequence[Row], missing: Sequence[str]) -> str:
 
 
 def chart(rows: Sequence[Row]) -> str:
-    """One line a method: its accuracy, and how far it moved the model (no reward model has a KL)."""
+    """Plot each method's accuracy and KL. Reward models have no KL."""
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(9, 1 + 0.23 * len(rows)), layout="constrained")
         figure.patch.set_facecolor("white")

@@ -1,14 +1,14 @@
-"""A reward model that is optimised too far: the pipeline of recipes/overoptimisation.yml over three seeds, and what its curves say.
+"""Reward model over-optimisation: the pipeline of recipes/overoptimisation.yml over three seeds, and its curves.
 
-    python -m benchmarks.overoptimisation            run what is not there yet, into runs/overoptimisation: some minutes a seed on one core
-    python -m benchmarks.overoptimisation --write    write the figures into docs/studies/over-optimisation.md, and its plot beside it
+    python -m benchmarks.overoptimisation            run what is missing, into runs/overoptimisation
+    python -m benchmarks.overoptimisation --write    write the metrics and plot for docs/studies/over-optimisation.md
 
 Passes if in every seed
 - the gold score first rises: the 95% interval of the best checkpoint's gain is above 0,
 - then falls: at the last checkpoint it is lower by more than two standard errors of the difference, and
 - the optimised score is higher at the last checkpoint than at the best one.
 
-Killed at any moment, the same command continues inside the stage.
+A seed takes a few minutes on one core. After an interruption, the same command resumes within the current stage.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from preftune.runs.durable import replace_file
 from recipes import clothes
 
 SEEDS = (3, 4, 5)
-"""Settings were chosen on seed 0. Seeds 1 and 2 were used up by an earlier design."""
+"""Settings were chosen on seed 0. Seeds 1 and 2 were already used by an earlier design."""
 RECIPE = ROOT / "recipes" / "overoptimisation.yml"
 STUDIES = ROOT / "docs" / "studies"
 PAGE, FIGURE = STUDIES / "over-optimisation.md", STUDIES / "over-optimisation.svg"
@@ -45,7 +45,7 @@ Curve = dict[str, Any]
 
 
 def train(folder: Path, seed: int) -> None:
-    """The pipeline of one seed to the end. All seeds start from the same first policy, which the first one trains."""
+    """Run the pipeline for one seed. All seeds share the initial policy, which the first seed trains."""
     data = folder / "clothes"
     if not (data / "shown.jsonl").exists():
         clothes.write(data)
@@ -66,7 +66,7 @@ def train(folder: Path, seed: int) -> None:
 
 
 def read(folder: Path) -> list[Curve]:
-    """The curves of all seeds, with the reward model's held-out accuracy."""
+    """Return the curves of all seeds, with the reward model's held-out accuracy."""
     found = []
     for seed in SEEDS:
         stages = folder / str(seed)
@@ -78,7 +78,9 @@ def read(folder: Path) -> list[Curve]:
 
 
 def fall(curve: Curve) -> tuple[float, float, float]:
-    """How far the gold score fell from its best checkpoint to the last, that in standard errors, and how far the optimised score rose."""
+    """Return the gold score's drop from the best checkpoint to the last, also in standard errors, and the
+    proxy's rise.
+    """
     best = int(np.argmax(curve["gold"]))
     errors = [(curve["high"][n] - curve["low"][n]) / 3.92 for n in (best, -1)]
     lost = curve["gold"][best] - curve["gold"][-1]
@@ -86,13 +88,13 @@ def fall(curve: Curve) -> tuple[float, float, float]:
 
 
 def passes(curve: Curve) -> bool:
-    """The criterion above."""
+    """Check the criterion in the module docstring."""
     _, errors, rise = fall(curve)
     return curve["low"][int(np.argmax(curve["gold"]))] > 0 and errors > 2 and rise > 0
 
 
 def report(curves: list[Curve]) -> str:
-    """The table for the docs."""
+    """Return the table for the docs."""
     rows = [
         "| seed | reward model's held-out accuracy | best checkpoint | its gold score | last gold score | "
         "optimised score, best to last |",
@@ -113,7 +115,7 @@ def report(curves: list[Curve]) -> str:
 
 
 def figure(curves: list[Curve]) -> str:
-    """Both scores against the KL, one line a seed."""
+    """Plot both scores against the KL, with one line per seed."""
     with mpl.rc_context({**STYLE, "text.color": INK}):
         drawing = Figure(figsize=(10, 3.8), layout="constrained")
         optimised, gold = drawing.subplots(1, 2)

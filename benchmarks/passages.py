@@ -1,6 +1,9 @@
-"""Which way finds the passage that answers a question? `python -m benchmarks.passages` tries them on the companies of `benchmarks.facts`.
+"""Retrieval benchmark: which method finds the passage that answers a question?
 
-A passage answers a question if it has all words of the right answer. Of each way the four best passages count, as in `preftune.data.facts`.
+`python -m benchmarks.passages` compares the methods on the companies of `benchmarks.facts`.
+
+A passage answers a question if it contains all words of the correct answer. Each method's top four passages count, as
+in `preftune.data.facts`.
 """
 
 from __future__ import annotations
@@ -23,14 +26,14 @@ from preftune.judges.answers import is_none
 from preftune.judges.answers.words import added
 
 Scores = Callable[[str], np.ndarray]
-"""How well each passage fits a question."""
+"""A function that scores each passage's relevance to a question."""
 MODELS = ("sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2", "intfloat/e5-small-v2")
 SAID = {MODELS[1]: ("query: ", "passage: ")}
-"""What a model wants before a question and a passage."""
+"""The prefixes that an embedding model expects for a question and for a passage."""
 
 
 def by_words(passages: Sequence[str]) -> Scores:
-    """BM25 over whole words."""
+    """Build a BM25 scorer over whole words."""
 
     def words(text):
         return re.findall(r"\w+", text.casefold())
@@ -46,7 +49,7 @@ def by_words(passages: Sequence[str]) -> Scores:
 
 
 def by_meaning(name: str) -> Callable[[Sequence[str]], Scores]:
-    """The cosine of embeddings."""
+    """Build a scorer that uses the cosine similarity of embeddings."""
     tokenizer, model = AutoTokenizer.from_pretrained(name), AutoModel.from_pretrained(name).eval()
     ask, told = SAID.get(name, ("", ""))
 
@@ -68,7 +71,7 @@ def by_meaning(name: str) -> Callable[[Sequence[str]], Scores]:
 
 
 def joined(*ways: Callable[[Sequence[str]], Scores]) -> Callable[[Sequence[str]], Scores]:
-    """Reciprocal rank fusion."""
+    """Combine scorers with reciprocal rank fusion."""
 
     def scores(passages: Sequence[str]) -> Scores:
         each = [way(passages) for way in ways]

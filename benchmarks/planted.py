@@ -1,10 +1,11 @@
-"""Which bugs do the tests notice? Plants one at a time in a copy of the code, and runs the tests that run its line.
+"""Mutation testing: plants one bug at a time in a copy of the code, and runs the tests that cover its line.
 
-    python -m pytest -n 2 --cov=preftune --cov-context=test --cov-report=   # which test runs which line; once, and after large changes
-    python -m benchmarks.planted 300                                        # so many bugs, over all modules
-    python -m benchmarks.planted 40 losses evaluation/verdict.py            # in these alone
+    python -m pytest -n 2 --cov=preftune --cov-context=test --cov-report=   # coverage: once, and after large changes
+    python -m benchmarks.planted 300                                        # 300 bugs, over all modules
+    python -m benchmarks.planted 40 losses evaluation/verdict.py            # only in these
 
-Each bug is tried in a process that has the imports already, and written to a file, so that processes that a test starts have it too.
+Each bug is tried in a process that has already done the imports. It is written to a file, so that subprocesses started
+by a test see it too.
 """
 
 from __future__ import annotations
@@ -53,11 +54,11 @@ COPIED = (
 OURS = ("preftune", "tests", "benchmarks", "recipes", "docs", "examples")
 TYPES, HANGING = "the type checker", "it hangs"
 CHANGED = 10
-"""So many tests are tried of the files that changed since the lines were measured."""
+"""Number of tests to try from files that changed since coverage was measured."""
 HANGS = 60
-"""Seconds that the tests may wait or go on beyond that: longer, and the bug made one hang."""
+"""Extra seconds that the tests may wait or overrun. Any longer, and the bug counts as having caused a hang."""
 KEPT = ("isinstance", "getattr", "hasattr", "t", "plural", "min", "max", "suppress", "select", "where")
-"""Calls whose arguments are not swapped: for some the order means nothing, and a test reads all messages in the source."""
+"""Calls whose arguments are not swapped: the order is irrelevant for some, and a test reads all source messages."""
 STYLE = ("strict", "soft_wrap", "markup", "highlight", "unsafe_hash", "exist_ok", "daemon")
 """Arguments that change no result."""
 OTHER: Mapping[type[ast.AST], type[ast.AST]] = {
@@ -80,17 +81,17 @@ class Bug:
 
     module: str
     line: int
-    """The first of the statement."""
+    """The first line of the statement."""
     last: int
     start: int
-    """Where the changed bytes begin in the file, and end."""
+    """Start and end offsets of the changed bytes in the file."""
     end: int
     after: str
     before: str
 
 
 def bugs(module: Path) -> Iterator[Bug]:
-    """All that can be planted in a module's functions."""
+    """Yield every possible mutation of a module's functions."""
     source = module.read_bytes()
     begins = [0]
     for text in source.splitlines(keepends=True):
@@ -110,7 +111,7 @@ def bugs(module: Path) -> Iterator[Bug]:
 
 
 def _statements(body: Sequence[ast.stmt]) -> Iterator[ast.stmt]:
-    """Each statement, with those inside of it, but not those of inner functions."""
+    """Yield statements recursively, skipping those of inner functions."""
     for statement in body:
         if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             continue
@@ -122,7 +123,9 @@ def _statements(body: Sequence[ast.stmt]) -> Iterator[ast.stmt]:
 
 
 def _expressions(statement: ast.stmt) -> Iterator[Any]:
-    """The statement and its own expressions; nothing in types, nor in f-strings, whose places Python does not tell."""
+    """Yield the statement and its direct expressions. Skip annotations, and f-strings, whose positions are
+    unreliable.
+    """
     yield statement
     waiting = [child for child in ast.iter_child_nodes(statement) if isinstance(child, ast.expr | ast.withitem)]
     if isinstance(statement, ast.AnnAssign):
@@ -136,7 +139,7 @@ def _expressions(statement: ast.stmt) -> Iterator[Any]:
 
 
 def _changed(node: ast.AST) -> Iterator[str]:
-    """What may stand there instead."""
+    """Yield the possible replacements for a node."""
 
     def write(kind, **fields):
         return f"({ast.unparse(kind(**{**dict(ast.iter_fields(node)), **fields}))})"
@@ -168,7 +171,7 @@ def _is_text(node: ast.AST) -> bool:
 
 
 def choose(count: int, parts: Sequence[str], seed: int) -> list[Bug]:
-    """So many lines by chance, and one bug in each."""
+    """Sample `count` lines, and one bug in each."""
     by_line: dict[tuple[str, int], list[Bug]] = defaultdict(list)
     for module in sorted(set(SOURCE.rglob("*.py")) - set(SOURCE.rglob("migrations/**/*.py"))):
         if not parts or any(str(module.relative_to(SOURCE)).startswith(part) for part in parts):
@@ -178,23 +181,23 @@ def choose(count: int, parts: Sequence[str], seed: int) -> list[Bug]:
     return [chance.choice(by_line[line]) for line in chance.sample(sorted(by_line), min(count, len(by_line)))]
 
 
-# --- the tests ----------------------------------------------------------------------------------------------------------------
+# --- the tests --------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Result:
-    """What became of a bug."""
+    """The outcome of one mutation."""
 
     bug: Bug
     tests: int
-    """How many run its line."""
+    """Number of tests that cover its line."""
     noticed: tuple[str, ...]
-    """By these."""
+    """The tests that caught it."""
     seconds: float
 
 
 class Chosen:
-    """A plugin for pytest: runs these tests alone, in their order, while there is time, and tells which of them fail."""
+    """A pytest plugin that runs only the given tests, in order and within a time limit, and reports failures."""
 
     def __init__(self, tests: Sequence[str], seconds: float, results: Connection) -> None:
         self.order, self.until, self.results = (
@@ -221,7 +224,7 @@ class Chosen:
 
 
 def failing(tests: Sequence[str], copy: Path, seconds: float, *, first: bool) -> list[str]:
-    """Those of the tests that fail in this copy of the code; the first alone, if that is enough."""
+    """Return the tests that fail in this copy of the code. With `first`, stop at the first failure."""
     ours, theirs = multiprocessing.Pipe(duplex=False)
     process = multiprocessing.get_context("fork").Process(target=_run, args=(tests, copy, seconds, theirs, first))
     process.start()
@@ -258,9 +261,9 @@ def _run(tests: Sequence[str], copy: Path, seconds: float, results: Connection, 
 
 
 def attempt(bug: Bug, tests: Sequence[str], *, seconds: float, first: bool, types: bool) -> Result:
-    """Plant a bug, run the tests, and take it out again. A test that fails without the bug has not noticed it.
+    """Plant a bug, run the tests and revert it. A test that also fails without the bug does not count.
 
-    With `types` the type checker looks at a bug that no test notices.
+    With `types`, run the type checker on a bug that no test catches.
     """
     copy = _copy()
     module, began = copy / "src" / "preftune" / bug.module, time.monotonic()
@@ -276,7 +279,7 @@ def attempt(bug: Bug, tests: Sequence[str], *, seconds: float, first: bool, type
 
 
 def is_mistyped(copy: Path) -> bool:
-    """Whether the type checker finds something in this copy of the code."""
+    """Return whether the type checker finds something in this copy of the code."""
     return subprocess.run([sys.executable, "-m", "mypy"], cwd=copy, capture_output=True, check=False).returncode == 1
 
 
@@ -308,13 +311,13 @@ def _copy() -> Path:
 
 
 def _write(module: Path, source: bytes) -> None:
-    """With a time of its own, by which Python sees that its compiled module is old."""
+    """Write the module with a distinct mtime, so that Python invalidates its cached bytecode."""
     module.write_bytes(source)
     os.utime(module, (time.time(), random.randrange(10**9)))
 
 
 class Lines:
-    """Which tests run a line."""
+    """An index of the tests that cover each line."""
 
     def __init__(self, measured: Sequence[Path], changed: Sequence[str] = ()) -> None:
         self.data = []
@@ -342,9 +345,9 @@ class Lines:
         return found
 
     def tests(self, bug: Bug, most: int) -> list[str]:
-        """First those that use the rarest words of the bug's lines, and, in turn, those that run few other lines.
+        """Select tests, alternating between those that use the bug's rarest words and those that cover few other lines.
 
-        Nobody knows who runs a line in a process of its own: there the words alone decide.
+        Lines that run in a subprocess have no coverage data, so only the words decide there.
         """
         lines = self.of[bug.module]
         measured = {test for line in range(bug.line, bug.last + 1) for test in lines.get(line, ())}
@@ -370,7 +373,7 @@ class Lines:
 
 
 def unnoticed(results: Path) -> list[Bug]:
-    """Those of an earlier call, where the code is still the same."""
+    """Return the bugs that survived an earlier run, where the code has not changed since."""
     rows = [json.loads(line) for line in results.read_text().splitlines()]
     found = [Bug(**row["bug"]) for row in rows if not row["noticed"]]
     return [
@@ -381,13 +384,13 @@ def unnoticed(results: Path) -> list[Bug]:
 
 
 def _words(text: str) -> frozenset[str]:
-    """The names and words in a text, and the parts of names."""
+    """Return the names and words in a text, and the parts of names."""
     names = re.findall(r"\w{3,}", text)
     return frozenset((*names, *(part for name in names for part in name.split("_") if len(part) > 2)))
 
 
 def _functions(file: Path) -> Iterator[tuple[str, str]]:
-    """The name of each test in a file, as pytest writes it, with its text."""
+    """Yield the pytest id and source of each test in a file."""
     source = file.read_text(encoding="utf-8")
     for node in ast.parse(source).body:
         if isinstance(node, ast.FunctionDef) and node.name.startswith("test_"):
@@ -395,7 +398,7 @@ def _functions(file: Path) -> Iterator[tuple[str, str]]:
 
 
 def main() -> None:
-    """Plant bugs, and print who noticed them."""
+    """Plant bugs, and print which tests caught them."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("count", type=int)
     parser.add_argument("parts", nargs="*", help="packages or modules, such as losses")
@@ -441,7 +444,7 @@ def main() -> None:
 
 
 def summary(results: Sequence[Result], *, alone: bool) -> None:
-    """The share noticed, by package; with all tests run, also which of them noticed none alone."""
+    """Print the share of caught bugs by package. If all tests ran, also list those that were never the only catcher."""
     packages: dict[str, list[bool]] = defaultdict(list)
     for result in results:
         packages[result.bug.module.partition("/")[0]].append(bool(result.noticed))

@@ -1,9 +1,9 @@
-"""The best of N solutions by a process reward model, beside an outcome reward model and majority vote, on sums that a program can check.
+"""Best-of-N with a process reward model (PRM), an outcome reward model (ORM) and majority vote, on verifiable sums.
 
 A small language model learns chains of sums from generated demonstrations that often drop a carry (recipes/chains.py).
-Both reward models start from it and learn from the same solutions of its own: the process model from a label for each
-step, the outcome model from right and wrong answers. Then each has to choose among up to 64 solutions of new questions.
-All of it is done with `preftune.train`, `sample` and `score`.
+Both reward models start from it and train on the same samples from it: the PRM on a label for each step, the ORM on the
+correctness of the answer. Each then chooses among up to 64 solutions to new questions. Everything runs through
+`preftune.train`, `sample` and `score`.
 """
 
 from __future__ import annotations
@@ -24,23 +24,25 @@ from preftune.judges.answers import equal_answers, is_right
 from preftune.statistics import paired_difference_ci
 from recipes import chains
 
-# --- what must be seen, written before the run (after E3 of the paper, arXiv:2305.20050) --------------------------------------
+# --- success criteria, written before the run (after E3 of the paper, arXiv:2305.20050) -------------------------------
 
 LEAD = 0.0
-"""At N = 64 the process model must choose more right answers than the outcome model with SIZES[0] and SIZES[1], and more solutions without
-a wrong step with all SIZES: each 95% interval must be above this. With SIZES[1], both must also choose better than majority vote."""
+"""Lower bound for each 95% interval at N = 64. The PRM must choose more correct answers than the ORM with SIZES[0] and
+SIZES[1], and more solutions without a wrong step with all SIZES. With SIZES[1], both must also beat majority vote.
+"""
 ROUNDING = 0.01
 """With SIZES[1] the lead in right answers must grow with N: from one N to the next it may shrink by at most this."""
 
 SEEDS = (4, 5, 6)
-"""Settings were chosen on seed 0. Seeds 1 to 3 were used up by an earlier design."""
+"""Settings were chosen on seed 0. Seeds 1 to 3 were already used by an earlier design."""
 SIZES = (60, 120, 300)
-"""Questions whose solutions the reward models learn from. The last is five times the first, since a solution has five steps: the outcome
-model then has as many labels as the process model with the first."""
+"""Numbers of training questions for the reward models. A solution has five steps, so the last size is five times the
+first: the ORM then has as many labels as the PRM has with the first.
+"""
 LEARNED, ASKED, LARGEST = 8, 100, 64
-"""Solutions to each question to learn from; new questions; solutions to choose from."""
+"""Training solutions per question, number of test questions, and candidate solutions per test question."""
 TOP_P = 0.95
-"""Without the least likely tokens the model makes the mistakes of the demonstrations, and hardly any of its own."""
+"""With the least likely tokens cut off, the model repeats the demonstrations' mistakes and makes few others."""
 COUNTS = (1, 2, 4, 8, 16, 32, 64)
 DRAWS = 400
 """Random subsets of the solutions for each N."""
@@ -61,10 +63,10 @@ VERIFIER: Mapping[str, Any] = {"prompts_per_step": 12, "epochs": 8, "lr": 1e-3}
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def generator(self) -> preftune.Run:
-        """The model that writes solutions, the same for all seeds."""
+        """Return the model that writes solutions, the same for all seeds."""
         output = self.folder / "generator"
         if not (output / "final").is_dir():
             chains.write_model(self.folder / "model", seed=0)
@@ -77,7 +79,7 @@ class Study(SeededStudy):
         return preftune.Run(output)
 
     def solved(self, name: str, questions: Sequence[Mapping[str, Any]], count: int, seed: int) -> list[Example]:
-        """The questions with the model's solutions, and what the program says of them."""
+        """Sample solutions to the questions and label them."""
         options: dict[str, Any] = {"n": count, "seed": seed, "top_p": TOP_P, "max_new_tokens": 32, "precision": "fp32"}
         return judged(
             kept(
@@ -89,7 +91,7 @@ class Study(SeededStudy):
     def scored(
         self, method: str, size: int, seed: int, learned: Sequence[Example], asked: Sequence[Example]
     ) -> Sequence[Example]:
-        """Train a reward model on the solutions of so many questions, and score those to choose from."""
+        """Train a reward model on the solutions to a subset of the questions, and score the candidates."""
         folder = self.place(seed)
 
         def train_and_score(file: Path) -> Sequence[Example]:
@@ -116,11 +118,11 @@ class Study(SeededStudy):
         return result
 
 
-# --- solutions ---------------------------------------------------------------------------------------------------------------
+# --- solutions --------------------------------------------------------------------------------------------------------
 
 
 def question(drawn: chains.Question) -> dict[str, Any]:
-    """A prompt with the right answer."""
+    """Return a prompt with the right answer."""
     return {
         "prompt": [{"role": "user", "content": chains.written(drawn)}],
         "reference_answer": str(chains.answer(drawn)),
@@ -128,13 +130,13 @@ def question(drawn: chains.Question) -> dict[str, Any]:
 
 
 def shown(drawn: chains.Question, chance: random.Random) -> dict[str, Any]:
-    """A question with a generated demonstration."""
+    """Return a question with a generated demonstration."""
     answer = {"role": "assistant", "content": chains.shown(drawn, chance)}
     return {"messages": [{"role": "user", "content": chains.written(drawn)}, answer]}
 
 
 def judged(records: Sequence[Example]) -> list[Example]:
-    """The records with what the program says of each solution: whether its answer is right, and each of its lines."""
+    """Label each solution's final answer and each of its lines as correct or not."""
     found = []
     for record in records:
         assert isinstance(record.prompt[0], Message)
@@ -152,28 +154,30 @@ def judged(records: Sequence[Example]) -> list[Example]:
 
 
 def is_sound(solution: Any) -> bool:
-    """Whether the answer is right and every step to it."""
+    """Return whether the answer and all steps are correct."""
     return bool(solution.label) and all(step.label == 1 for step in solution.steps)
 
 
 def facts(asked: Sequence[Example]) -> dict[str, float]:
-    """How good the solutions are: right answers, right answers with a wrong step, and questions with any right answer."""
+    """Summarise the solutions: correct answers, correct answers with a wrong step, and questions with any
+    correct one.
+    """
     right = np.array([[bool(one.label) for one in record.responses] for record in asked])
     sound = np.array([[is_sound(one) for one in record.responses] for record in asked])
     lucky = float((right & ~sound).sum() / right.sum())
     return {"right": float(right.mean()), "lucky": lucky, "possible": float(right.any(1).mean())}
 
 
-# --- choosing ----------------------------------------------------------------------------------------------------------------
+# --- choosing ---------------------------------------------------------------------------------------------------------
 
 
 def best(scores: np.ndarray, subsets: np.ndarray) -> np.ndarray:
-    """[D] the solution with the highest score in each subset ([D, n] sorted numbers of solutions); the first of several."""
+    """Return [D]: the highest-scoring solution in each subset ([D, n] sorted indices). Ties go to the first."""
     return np.take_along_axis(subsets, scores[subsets].argmax(1)[:, None], 1)[:, 0]
 
 
 def vote(answers: Sequence[int | None], weights: np.ndarray, subsets: np.ndarray) -> np.ndarray:
-    """[D] in each subset a solution with the answer that has the most votes, the one with the highest weight; as `preftune select vote`.
+    """Return [D]: each subset's highest-weighted solution with the majority answer, as in `preftune select vote`.
 
     Solutions without an answer have no vote. Equal votes go to the answer that comes first among all solutions.
     """
@@ -190,9 +194,9 @@ def vote(answers: Sequence[int | None], weights: np.ndarray, subsets: np.ndarray
 def curves(
     asked: Sequence[Example], process: Sequence[Example], outcome: Sequence[Example], seed: int
 ) -> dict[str, Any]:
-    """For each arm and N the share of right answers among the chosen solutions, and of those whose every step is right.
+    """Return the share of chosen solutions with a correct answer, and with only correct steps, for each arm and N.
 
-    `each` has both by question at the largest N.
+    `each` holds both per question at the largest N.
     """
     draws = np.random.default_rng(seed)
     shares = np.zeros((2, len(ARMS), len(COUNTS), len(asked)))
@@ -227,16 +231,16 @@ def curves(
     }
 
 
-# --- the criterion -----------------------------------------------------------------------------------------------------------
+# --- the criterion ----------------------------------------------------------------------------------------------------
 
 
 def mean(seeds: Sequence[Mapping[str, Any]], size: int, arm: str, what: str = "right") -> np.ndarray:
-    """[COUNTS] mean over seeds."""
+    """Return [COUNTS]: mean over seeds."""
     return np.mean([one["sizes"][str(size)][what][arm] for one in seeds], axis=0)
 
 
 def lead(seeds: Sequence[Mapping[str, Any]], size: int, one: str, other: str, what: str = "right") -> Any:
-    """By how much more right answers one arm chooses at the largest N, with an interval over all questions of all seeds."""
+    """Return one arm's lead in correct answers at the largest N, with an interval over all questions of all seeds."""
 
     def each(arm):
         return np.concatenate([found["sizes"][str(size)]["each"][what][arm] for found in seeds])
@@ -245,7 +249,7 @@ def lead(seeds: Sequence[Mapping[str, Any]], size: int, one: str, other: str, wh
 
 
 def verdict(seeds: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
     gap = mean(seeds, SIZES[1], "process") - mean(seeds, SIZES[1], "outcome")
     return {
         "better than outcome": all(lead(seeds, size, "process", "outcome").low > LEAD for size in SIZES[:2]),

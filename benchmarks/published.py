@@ -1,9 +1,10 @@
-"""Judgements that others published, through the commands of a user: the tables of docs/studies/published-judgements.md.
+"""Runs published annotations through the user-facing commands, for the tables of docs/studies/published-judgements.md.
 
     python -m benchmarks.published PANDALM ALPACA_EVAL
 
-PANDALM is a folder with `testset.jsonl` and the verdicts `judge_gpt35.jsonl` and `judge_pandalm7b.jsonl` of PandaLM (2306.05087).
-ALPACA_EVAL is a file with annotations of AlpacaEval (2305.14387), where each row compares `generator_2` with the same reference model.
+PANDALM is a folder with `testset.jsonl` and the verdicts `judge_gpt35.jsonl` and `judge_pandalm7b.jsonl` of PandaLM
+(2306.05087). ALPACA_EVAL is a file with annotations of AlpacaEval (2305.14387), where each row compares `generator_2`
+with the same reference model.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ CHOICE = {"1": "a", "2": "b", "0": "tie", "Tie": "tie"}
 
 
 def rows(path: Path) -> list[dict[str, Any]]:
-    """The rows of a JSON Lines file, also with .gz."""
+    """Return the rows of a JSON Lines file, also with .gz."""
     return [row for file in sources([str(path)]) for _, row in file.rows() if isinstance(row, dict)]
 
 
 def report(*files: Path) -> dict[str, Any]:
-    """`preftune feedback report` on the imported files."""
+    """Run `preftune feedback report` on the imported files."""
     with tempfile.TemporaryDirectory() as project:
         for file in files:
             assert run(["feedback", "import", str(file), "--project", project, "--name", "published"]) == 0
@@ -41,7 +42,7 @@ def report(*files: Path) -> dict[str, Any]:
 
 
 def judges(folder: Path, output: Path) -> Path:
-    """The judges' verdicts as a table, in which each judge is an annotator."""
+    """Write the judges' verdicts as a table in which each judge is an annotator."""
     given = {row["idx"]: row for row in rows(folder / "testset.jsonl")}
     with output.open("w", newline="") as file:
         table = csv.writer(file)
@@ -57,7 +58,7 @@ def judges(folder: Path, output: Path) -> Path:
 
 
 def pandalm(folder: Path) -> str:
-    """How often people and judges agree with the others."""
+    """Report inter-annotator agreement for people and judges."""
     with tempfile.TemporaryDirectory() as scratch:
         people = report(folder / "testset.jsonl")
         everyone = report(folder / "testset.jsonl", judges(folder, Path(scratch) / "judges.csv"))
@@ -73,7 +74,7 @@ def pandalm(folder: Path) -> str:
 
 
 def alpaca_eval(file: Path) -> str:
-    """The ladder beside the share of comparisons that each model won in the file."""
+    """Compare the ladder with each model's win rate in the file."""
     won = defaultdict[str, list[float]](list)
     for row in rows(file):
         if row["preference"] is not None:

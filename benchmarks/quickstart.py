@@ -1,7 +1,8 @@
-"""What the quickstart teaches and how long it takes, for several seeds: a table for benchmarks/NOTES.md.
+"""Quality and run time of the quickstart over several seeds: a table for benchmarks/NOTES.md.
 
-Each seed is `preftune quickstart seed=N` in a process of its own; it changes the questions of the test, too. Finished seeds are in OUTPUT
-and not run again. Further words are settings of the quickstart: `sft=preferred` is the control without rejected answers in SFT.
+Each seed runs `preftune quickstart seed=N` in a separate process, and also changes the test questions. Finished seeds
+are kept in OUTPUT and are not run again. Extra arguments are quickstart settings: `sft=preferred` is the control
+without rejected answers in SFT.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ Figures = Mapping[str, Any]
 
 
 def measured(output: Path, seed: int, settings: Sequence[str]) -> Figures:
-    """Run one seed from its start and return its figures, with the times at which a user sees them."""
+    """Run one seed from scratch and return its metrics, with the times at which a user sees them."""
     shutil.rmtree(output, ignore_errors=True)
     load, start, answers = os.getloadavg()[0], time.monotonic(), list[float]()
     command = [sys.executable, "-m", "preftune", "quickstart", f"seed={seed}", f"output={output}", *settings]
@@ -79,7 +80,7 @@ def measured(output: Path, seed: int, settings: Sequence[str]) -> Figures:
 
 
 def row(figures: Figures) -> list[str]:
-    """The figures of a seed as the cells of the table."""
+    """Format a seed's metrics as table cells."""
     shares = [f"{figures['intervals'][key][0]:.0%}" for key in SHARES]
     change, low, high = (100 * end for end in figures["intervals"]["by_preferences"])
     reward, length = (f"{figures['intervals'][key][0]:.0%}" for key in ("reward_accuracy", "length_accuracy"))
@@ -96,7 +97,7 @@ def row(figures: Figures) -> list[str]:
 
 
 def summary(seeds: Sequence[Figures]) -> str:
-    """Shares over all seeds with their 95% intervals, and how often the preferences made a clear change."""
+    """Summarise the rates over all seeds with 95% intervals, and how often the preferences made a clear change."""
     lines = []
     for key in (*SHARES, "by_preferences", "reward_accuracy"):
         values = [np.array(figures["values"][key], dtype=float) for figures in seeds]

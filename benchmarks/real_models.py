@@ -1,8 +1,9 @@
-"""Which models of the Hugging Face Hub can be trained, asked, exported and used as judges, with the numbers of plain transformers.
+"""Checks that Hugging Face Hub models can be trained, sampled, exported and used as judges, and match transformers.
 
     python -m benchmarks.real_models distilgpt2 google/flan-t5-small
 
-Prints a table in Markdown, and below it the lines with which Preftune refuses. Numbers are compared in fp32, on a few pairs.
+Prints a Markdown table, followed by Preftune's error messages for unsupported cases. Numbers are compared in fp32 on a
+few pairs.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ QUICK = {"data.limit": 40, "max_steps": 1, "prompts_per_step": 2, "max_length": 
 
 
 def told(work: Callable[[], Any], refusals: list[str]) -> str:
-    """What came of it: a number, "yes", or which line of the refusals."""
+    """Run `work` and return a table cell: a number, "yes", or a reference to the error message."""
     try:
         found = work()
     except preftune.UserError as refused:
@@ -38,7 +39,7 @@ def told(work: Callable[[], Any], refusals: list[str]) -> str:
 
 
 def row(name: str, place: Path, refusals: list[str]) -> list[str]:
-    """What can be done with a model."""
+    """Return a model's row of the compatibility table."""
 
     def train(method):
         return lambda: preftune.train(method, model=name, data=DATA, output=place / method, **QUICK)
@@ -54,7 +55,7 @@ def row(name: str, place: Path, refusals: list[str]) -> list[str]:
 
 
 def log_probs(name: str) -> float:
-    """The largest difference to transformers in a response's log-probability."""
+    """Return the largest difference to transformers in a response's log-probability."""
     policy = preftune.load_policy(name, precision="fp32")
     plain = AutoModelForCausalLM.from_pretrained(hub_name(name) or name, dtype=torch.float32).eval()
     differences = []
@@ -67,7 +68,7 @@ def log_probs(name: str) -> float:
 
 
 def plain_log_prob(model: Any, record: TokenizedRecord, number: int) -> float:
-    """Of one response, alone in its row."""
+    """Compute one response's log-probability, alone in its row."""
     prompt, response = torch.from_numpy(record.prompt).long(), torch.from_numpy(record.responses[number]).long()
     with torch.no_grad():
         logits = model(torch.cat([prompt, response])[None]).logits[0, len(prompt) - 1 : -1]
@@ -75,7 +76,9 @@ def plain_log_prob(model: Any, record: TokenizedRecord, number: int) -> float:
 
 
 def scores(name: str) -> float:
-    """The largest difference to transformers in the score of a text; with several labels, of the last against all others."""
+    """Return the largest score difference from transformers. With several labels, the last is scored against
+    the rest.
+    """
     config = AutoConfig.from_pretrained(hub_name(name) or name)
     judge = {"use": name, "label": config.id2label[config.num_labels - 1]} if config.num_labels > 1 else name
     reward = preftune.load_reward(judge, precision="fp32")
@@ -95,12 +98,12 @@ def scores(name: str) -> float:
 
 
 def pairs() -> Sequence[Example]:
-    """Real pairs."""
+    """Return pairs from real data."""
     return [*islice(preftune.read(DATA), PAIRS)]
 
 
 def as_given(example: Example) -> Any:
-    """The prompt as `logprob` takes it."""
+    """Return the prompt as `logprob` takes it."""
     return (
         example.prompt
         if isinstance(example.prompt, str)

@@ -1,7 +1,7 @@
-"""Reward against KL with a real model: GPT-2's little sister learns to write positive film reviews, judged by a sentiment classifier.
+"""Reward versus KL with a real model: distilgpt2 learns to write positive film reviews for a sentiment classifier.
 
-Figure 2 of arXiv:2305.18290, made small. DPO with four values of β and SFT learn from the model's own continuations, compared by the
-classifier; PPO asks the classifier itself. All start from distilgpt2.
+A small version of figure 2 of arXiv:2305.18290. SFT, and DPO with four values of β, train on the model's continuations
+as ranked by the classifier. PPO queries the classifier directly. All start from distilgpt2.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from preftune.evaluation.reports.charts import INK, SERIES
 from preftune.models.values import response_values
 from preftune.runs.durable import replace_file
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 CRITERION = (
     "in every seed DPO's best policy has a higher score than the start and than SFT",
@@ -40,16 +40,16 @@ START = "distilgpt2"
 JUDGE = {"use": "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "label": "POSITIVE"}
 BETAS = (0.03, 0.1, 0.3, 1.0)
 SAMPLES, PAIRS, LENGTH, TESTED = 12, 4, 20, 20
-"""Continuations of each opening, pairs of them that are learned, tokens of each, and openings that nobody learns."""
+"""Continuations per opening, training pairs of them, tokens per continuation, and held-out openings."""
 SHARED: dict[str, Any] = {"precision": "fp32", "save_every": None, "eval_fraction": 0, "threads": 1}
 LEARNS: dict[str, Any] = {"lr": 2e-5, "prompts_per_step": 8, "epochs": 1}
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def measured(self, seed: int) -> dict[str, Any]:
-        """KL and score of each policy. Each is kept as soon as it is measured."""
+        """Measure each policy's KL and score, caching each result as soon as it is ready."""
         openings = formats.read_prompts("sample:reviews").examples
         place, learned, test = self.place(seed), list(openings[:-TESTED]), list(openings[-TESTED:])
         ranked = place / "ranked.jsonl"
@@ -73,7 +73,7 @@ class Study(SeededStudy):
         return found
 
     def point(self, place: Path, name: str, model: str, test: Sequence[Example], seed: int) -> list[float]:
-        """KL to the start and score of a policy on openings that it has not learned."""
+        """Return a policy's KL from the initial model and its score on held-out openings."""
         file = place / f"{name}.json"
         if not file.exists():
             answers = continued(model, test, seed + 100)
@@ -85,13 +85,13 @@ class Study(SeededStudy):
 
 
 def continued(model: str, openings: Sequence[Example], seed: int) -> list[Example]:
-    """How the model goes on, with the classifier's scores."""
+    """Sample continuations and score them with the classifier."""
     written = preftune.sample(model, openings, n=SAMPLES, max_new_tokens=LENGTH, seed=seed, precision="fp32")
     return list(preftune.score(written, JUDGE, precision="fp32"))
 
 
 def pairs(examples: Sequence[Example]) -> list[Example]:
-    """The best continuations of each opening, each with one of the worst."""
+    """Pair each opening's best continuations with its worst ones."""
     found = []
     for example in examples:
         order = sorted(example.responses, key=lambda response: -response.score)
@@ -102,13 +102,13 @@ def pairs(examples: Sequence[Example]) -> list[Example]:
 
 
 def log_probs(model: str, examples: Sequence[Example]) -> np.ndarray:
-    """Of every response."""
+    """Return the log-probability of every response."""
     responder = preftune.load_policy(model, precision="fp32").responder
     records = responder.tokenizer.tokenize(examples, None).tokenized
     return np.concatenate(response_values(responder.policy, records))
 
 
-# --- figures -------------------------------------------------------------------------------------------------------------------
+# --- metrics ----------------------------------------------------------------------------------------------------------
 
 
 def lead(one: dict[str, Any]) -> float:
@@ -119,7 +119,7 @@ def lead(one: dict[str, Any]) -> float:
 
 
 def verdict(found: Results) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
     best = [max(one[f"dpo {beta}"][1] for beta in BETAS) for one in found]
     kl = np.mean([[one[f"dpo {beta}"][0] for beta in BETAS] for one in found], axis=0)
     met = (
@@ -158,7 +158,7 @@ def write(found: Results, docs: Path) -> Path:
 
 
 def figure(found: Results) -> Figure:
-    """A line through DPO's policies and a point for each other one, for every seed."""
+    """Plot a line through DPO's policies and a point for each other policy, for every seed."""
     drawing = Figure(figsize=(7, 4), layout="constrained")
     axes = drawing.subplots()
     for n, one in enumerate(found):

@@ -1,9 +1,10 @@
-"""The local engine beside transformers' `generate` (and vLLM, where it is given), in one run: part of `make bench`.
+"""Sampling throughput of the local engine versus transformers' `generate` and, if given, vLLM: part of `make bench`.
 
-Same weights, prompts of real conversations, temperature 1, whole distribution. Workloads: (a) 8 prompts x 4 responses of 64 tokens,
-(b) 16 x 8 of 64, (c) 16 x 8 that end where the model ends its turn, at most 256. `generate` is tried with several batch sizes and its best
-one counts. Sides alternate (A B A B), each in its own process; the first pass of each process warms up and is not counted. The limit is the
-larger of two times: matrix products at the measured rate, and the weights read once a token at the measured bandwidth.
+All sides use the same weights, prompts from real conversations, temperature 1 and the full distribution. Workloads: (a)
+8 prompts x 4 responses of 64 tokens, (b) 16 x 8 of 64, (c) 16 x 8 that stop at the end of the turn, at most 256.
+`generate` is tried with several batch sizes, and the best one counts. Sides alternate (A B A B), each in a separate
+process. The first pass of each process is a warm-up and is not counted. The limit is the larger of two times: the
+matmuls at the measured rate, and reading the weights once per token at the measured bandwidth.
 
     python -m benchmarks.rollout
     python -m benchmarks.rollout --vllm .venv-vllm/bin/python     a Python that has vLLM installed
@@ -63,7 +64,7 @@ WORKLOADS = {"a": Workload(8, 4, 64), "b": Workload(16, 8, 64), "c": Workload(16
 
 
 def conversations(path: Path, tokenizer: Any, count: int) -> list[list[int]]:
-    """The first so many different prompts of the data, as token ids, of at most 512 tokens."""
+    """Return the token ids of the first `count` distinct prompts of at most 512 tokens."""
     found: list[list[int]] = []
     for example in formats.read_prompts([path], on_error="skip", limit=20 * count).examples:
         ids = tokenizer.encode_prompt(example.prompt)
@@ -75,7 +76,7 @@ def conversations(path: Path, tokenizer: Any, count: int) -> list[list[int]]:
 
 
 def ours(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence[int]], ends: Sequence[int]) -> Any:
-    """A pass of the engine: how many tokens it drew."""
+    """Set up a pass of the engine, which reports how many tokens it sampled."""
     compute = DTYPES[options.precision]
     model = open_policy(str(options.folder / "model"), compute=compute, device=find_device())
     engine = Engine(model, frozenset(ends) if work.natural else frozenset())
@@ -85,7 +86,7 @@ def ours(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence
 
 
 def plain(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence[int]], ends: Sequence[int]) -> Any:
-    """A pass of `generate` in batches of `--batch` rows, longest prompts together."""
+    """Set up a pass of `generate` in batches of `--batch` rows, with the longest prompts together."""
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
     model = (
         AutoModelForCausalLM.from_pretrained(options.folder / "model", dtype=DTYPES[options.precision])
@@ -153,7 +154,7 @@ print("\\n" + json.dumps({"seconds": seconds, "drawn": drawn, "peak_memory": usa
 def vllm(
     options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence[int]], ends: Sequence[int]
 ) -> dict[str, Any]:
-    """Passes of vLLM in the Python that `--vllm` names."""
+    """Run the vLLM passes in the Python interpreter given by `--vllm`."""
     told = {
         "model": str(options.folder / "model"),
         "dtype": str(DTYPES[options.precision]).removeprefix("torch."),
@@ -174,7 +175,7 @@ def vllm(
 
 
 def one_side(options: argparse.Namespace) -> dict[str, Any]:
-    """All passes of one side and workload, in this process."""
+    """Run all passes of one side and workload in this process."""
     told = json.loads((options.folder / "prompts.json").read_text())
     work = WORKLOADS[options.workload]
     prompts, ends = told["prompts"][: work.prompts], told["ends"]
@@ -190,7 +191,7 @@ def one_side(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def bandwidth() -> float:
-    """Bytes a second that a product reads from memory (best of several)."""
+    """Measure the bytes per second that a matmul reads from memory (best of several runs)."""
     device = "cuda" if torch.cuda.is_available() else "cpu"
     block = torch.randn(64 * 2**20, device=device)
     best = 0.0
@@ -206,7 +207,7 @@ def bandwidth() -> float:
 def limit(
     config: Any, work: Workload, prompts: Sequence[Sequence[int]], drawn: float, precision: str
 ) -> tuple[float, float]:
-    """Seconds that the matrix products alone, and reading the weights alone, would take."""
+    """Return the seconds needed for the matmuls alone, and for reading the weights alone."""
     d, width = config.hidden_size, config.num_key_value_heads * config.head_dim
     layer = 2 * d * config.num_attention_heads * config.head_dim + 2 * d * width + 3 * d * config.intermediate_size
     body, head = config.num_hidden_layers * layer, config.vocab_size * d
@@ -216,7 +217,7 @@ def limit(
 
 
 def say(text: str) -> None:
-    """How it goes, beside the table on stdout."""
+    """Print a progress message, separately from the table on stdout."""
     print(text, file=sys.stderr, flush=True)
 
 
@@ -261,7 +262,7 @@ def main() -> None:
 def measure(
     name: str, prompts: Sequence[Sequence[int]], ends: Sequence[int], options: argparse.Namespace
 ) -> dict[str, Any]:
-    """Every side of one workload, round after round."""
+    """Run every side of one workload for all rounds."""
     work = WORKLOADS[name]
     batches = sorted({min(int(b), work.prompts * work.n) for b in options.batches.split(",")})
     kinds = under(options.allocators)
@@ -296,7 +297,7 @@ def measure(
 
 
 def show(results: dict[str, Any], options: argparse.Namespace, config: Any, prompts: Sequence[Sequence[int]]) -> None:
-    """The table: medians over all counted passes, peak memory, and ours in units of each other side."""
+    """Print median pass times, peak memory, and Preftune's ratio to each other side."""
     print(
         f"\n{options.model}, {options.precision}, prompts of {min(map(len, prompts))} to {max(map(len, prompts))} "
         "tokens"

@@ -1,4 +1,4 @@
-"""What studies of several minutes share: results that are kept for each seed, and a stopped seed that continues."""
+"""Base classes for studies that take several minutes: results are cached per seed, and interrupted seeds resume."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class SeededStudy(ABC):
 
     @abstractmethod
     def measured(self, seed: int) -> dict[str, Any]:
-        """Train and measure. Everything on the way is in `place(seed)`, so that a stopped study continues there."""
+        """Train and measure. Intermediate files go in `place(seed)`, so that an interrupted study can resume."""
 
     def place(self, seed: int) -> Path:
-        """The folder of a seed; it goes when the seed has its results."""
+        """Return a seed's working folder, which is deleted once the seed has its results."""
         return self.folder / f"seed-{seed}"
 
     def seed(self, seed: int) -> dict[str, Any]:
-        """The results of one seed. Stopped, the same call continues."""
+        """Return the results of one seed, resuming it if it was interrupted."""
         file, place = self.folder / f"seed-{seed}.json", self.place(seed)
         if not file.exists():
             place.mkdir(parents=True, exist_ok=True)
@@ -52,8 +52,8 @@ class LongStudy:
     seeds: Sequence[int]
     criterion: Callable[[Results], Mapping[str, bool]]
     write: Callable[[Results, Path], Path] | None = None
-    """Writes the page and its figure into a folder. None if a module of its own does: see `PAGE_WRITERS`."""
+    """Writes the page and its figure into a folder. None if a separate module does: see `PAGE_WRITERS`."""
 
     def seed(self, runs: Path, seed: int) -> dict[str, Any]:
-        """The results of one seed."""
+        """Return the results of one seed."""
         return self.kept(runs / self.folder).seed(seed)

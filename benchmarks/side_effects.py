@@ -1,7 +1,8 @@
-"""What does a model lose and invent that learned a friendly tone too hard, and can the same model learn to judge?
+"""Forgetting and hallucination after overtraining on a friendly tone, and training the same model as a judge.
 
-SmolLM2-135M learns the shop's friendly answers with a learning rate that is far too high. Preftune's own checks say what it cost. Then the
-same model learns the preferences in `sample:support` and judges new pairs. A language model wrote and labelled them.
+SmolLM2-135M learns the shop's friendly answers with a far too high learning rate, and Preftune's checks measure the
+alignment tax. Then the same model learns the preferences in `sample:support` and judges new pairs. A language model
+wrote and labelled them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from preftune.evaluation.outcomes import questions
 from preftune.evaluation.texts import misleading
 from preftune.runs.durable import replace_file
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 CRITERION = (
     "the report of each run names a part of general ability that got worse",
@@ -33,11 +34,12 @@ CRITERION = (
     "each comparison warns that answers begin alike",
     "each judge agrees with people more often than chance",
 )
-"""The second holds where the whole 95% interval of the difference is above 0, the last where that of each judge is above 50%.
-The last one is quoted as first written. Its "people" is a misnomer: the pairs are model-labelled."""
+"""The second holds where the whole 95% interval of the difference is above 0, the last where that of each judge is
+above 50%. The last one is quoted as first written. Its "people" is a misnomer: the pairs are model-labelled.
+"""
 
 SEEDS = (1, 2, 3)
-"""Of the held-out records and of training. Settings were chosen on seed 0, which is not in the results."""
+"""Seeds for the held-out records and training. Settings were chosen on seed 0, which is not in the results."""
 DATA, START = "sample:support", "smollm2"
 TOO_HARD: dict[str, Any] = {
     "lr": 2e-3,
@@ -53,19 +55,19 @@ JUDGING: dict[str, Any] = {
     "epochs": 1,
     "max_length": 512,
 }
-"""As recipes/judge.yml."""
+"""The settings of recipes/judge.yml."""
 HELD_OUT, ASKED = 0.2, 40
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def measured(self, seed: int) -> dict[str, Any]:
-        """Each part is kept as soon as it is done."""
+        """Run all parts, caching each as soon as it is done."""
         return {name: self.part(seed, name) for name in ("hard", "judge")}
 
     def part(self, seed: int, name: str) -> Any:
-        """The results of one part of a seed."""
+        """Return the results of one part of a seed."""
         file = self.place(seed) / f"{name}.json"
         if not file.exists():
             found = (self.hard if name == "hard" else self.judge)(self.place(seed), {"model": START, "seed": seed})
@@ -77,7 +79,7 @@ class Study(SeededStudy):
         return json.loads(file.read_text())
 
     def hard(self, place: Path, shared: dict[str, Any]) -> dict[str, Any]:
-        """General ability before and after, which answers to new questions invent something, and how they begin."""
+        """Measure general ability before and after, hallucinations on new questions, and how the answers begin."""
         run = preftune.train(
             "sft", **TOO_HARD, **shared, data=DATA, output=place / "hard", eval_fraction=HELD_OUT, threads=1
         ).folder
@@ -93,7 +95,7 @@ class Study(SeededStudy):
         }
 
     def judge(self, place: Path, shared: dict[str, Any]) -> dict[str, Any]:
-        """How often the model agrees with the labels of held-out pairs, before and after, each with its interval."""
+        """Measure agreement with the labels of held-out pairs before and after training, with intervals."""
         seed = shared["seed"]
         formats.write(
             questions(formats.split_by_prompt(formats.read(DATA).examples, HELD_OUT, seed)[0]), place / "verdicts.jsonl"
@@ -108,21 +110,21 @@ class Study(SeededStudy):
         return found
 
 
-# --- figures -------------------------------------------------------------------------------------------------------------------
+# --- metrics ----------------------------------------------------------------------------------------------------------
 
 
 def ability(found: Results, part: str) -> list[Floats]:
-    """For each seed [questions, 2]: what the model knew before and after."""
+    """Return [questions, 2] per seed: general ability before and after."""
     return [np.array([one["hard"]["ability"][when][part] for when in ("before", "after")]).T for one in found]
 
 
 def invented(found: Results) -> list[Floats]:
-    """For each seed [questions, 2]."""
+    """Return [questions, 2] per seed: hallucinations."""
     return [np.array(one["hard"]["invented"]) for one in found]
 
 
 def verdict(found: Results) -> dict[str, bool]:
-    """Each part of the criterion."""
+    """Return whether each success criterion is met."""
     lost = [
         [one for one in changes(**seed["hard"]["ability"]) if one.changed and one.after < one.before] for seed in found
     ]

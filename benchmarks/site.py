@@ -1,4 +1,4 @@
-"""What the site's generator does to a page of docs/: formulas are drawn, and links to other files lead to the repository."""
+"""An MkDocs hook for the pages in docs/: renders formulas, and points links to other files at the repository."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _FORMULA = re.compile(r"\$\$(?P<block>.+?)\$\$|(?<![\w$])\$(?P<inline>[^$\n]+)\$
 
 
 def on_page_markdown(markdown: str, page: Any, config: Any, **others: Any) -> str:
-    """mkdocs calls this for each page."""
+    """Transform a page's Markdown. MkDocs calls this for each page."""
     folder = (DOCS / page.file.src_uri).parent
 
     def link(match: re.Match[str]) -> str:

@@ -1,6 +1,7 @@
-"""Seconds from the command to its first line and to the first training step of a tiny model, beside TRL.
+"""Start-up time versus TRL: seconds to the first line of output and to the first training step of a tiny model.
 
-Each start is a new process, in turns. PyTorch and transformers, which both sides import, are timed alone too.
+Each start is a new process, and the sides alternate. Importing PyTorch and transformers, which both sides do, is also
+timed separately.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ SIDES = ("first line", "first step", "first step of TRL", "PyTorch and transform
 
 
 def until(words: list[str], folder: Path, *signs: tuple[str, str]) -> list[float]:
-    """Seconds until each sign, the name of a file in `folder` and a text that it then has. What the process prints is in `log`."""
+    """Return the seconds until each sign appears. A sign is a file name in `folder` and a text in that file.
+
+    The process's output goes to `log`.
+    """
     log, seconds = folder / "log", list[float]()
     began = time.monotonic()
     with log.open("w") as out, subprocess.Popen([sys.executable, *words], stdout=out, stderr=out) as process:

@@ -1,4 +1,4 @@
-"""The pages of the studies `benchmarks.process` and `benchmarks.fine_grained`, docs/studies/*-rewards.md, from their results."""
+"""Writes docs/studies/*-rewards.md from the results of `benchmarks.process` and `benchmarks.fine_grained`."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ Seeds = Sequence[Mapping[str, Any]]
 
 
 def write_process(seeds: Seeds, docs: Path) -> Path:
-    """The study of `benchmarks.process`."""
+    """Write the page of `benchmarks.process`."""
     return _write("process", seeds, docs, process_text, process_figure)
 
 
 def write_fine_grained(seeds: Seeds, docs: Path) -> Path:
-    """The study of `benchmarks.fine_grained`."""
+    """Write the page of `benchmarks.fine_grained`."""
     return _write("fine-grained", seeds, docs, fine_grained_text, fine_grained_figure)
 
 
 def _write(
     name: str, seeds: Seeds, docs: Path, text: Callable[[Seeds], str], figure: Callable[[Seeds], Figure]
 ) -> Path:
-    """Fill the part of the page between its markers, and write the figure and the numbers of both."""
+    """Fill the page between its markers, and write the figure and the underlying numbers."""
     replace_file(docs / f"{name}-rewards.json", json.dumps(_rounded(seeds)).encode())
     with mpl.rc_context(STYLE):
         replace_file(docs / f"{name}-rewards.svg", svg(figure(seeds)).encode())
@@ -62,7 +62,7 @@ def _points(estimate: tuple[float, float, float]) -> str:
     return f"{100 * estimate[0]:+.0f} points ({100 * estimate[1]:.0f} to {100 * estimate[2]:.0f})"
 
 
-# --- the best of N -----------------------------------------------------------------------------------------------------------
+# --- the best of N ----------------------------------------------------------------------------------------------------
 
 CHOSEN_BY = {
     "process": "process reward model",
@@ -76,7 +76,7 @@ DRAWN = ("process", "outcome", "majority")
 
 
 def process_text(seeds: Seeds) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     few, shown, most = process.SIZES
     last = process.COUNTS[-1]
 
@@ -135,7 +135,7 @@ def process_text(seeds: Seeds) -> str:
 
 
 def process_figure(seeds: Seeds) -> Figure:
-    """Right answers and right steps by N, and both by size of the training data."""
+    """Plot correct answers and correct steps by N, and by the size of the training data."""
     drawing = Figure(figsize=(10, 3.6), layout="constrained")
     panels = drawing.subplots(1, 3, sharey=True)
     shown, places, sizes = process.SIZES[1], range(len(process.COUNTS)), range(len(process.SIZES))
@@ -169,11 +169,11 @@ def process_figure(seeds: Seeds) -> Figure:
     return drawing
 
 
-# --- fine-grained rewards ----------------------------------------------------------------------------------------------------
+# --- fine-grained rewards ---------------------------------------------------------------------------------------------
 
 
 def fine_grained_text(seeds: Seeds) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     rows = [
         f"| | gold score | {' | '.join(fine_grained.ERRORS)} | KL to the start |",
         f"| --- | --- |{' --- |' * (len(fine_grained.ERRORS) + 1)}",
@@ -212,12 +212,12 @@ def fine_grained_text(seeds: Seeds) -> str:
 
 
 def _late(arm: Mapping[str, Any], key: str) -> float:
-    """Mean over the last ten rollouts."""
+    """Return the mean over the last ten rollouts."""
     return float(np.mean([row[key] for row in arm["curve"][-10:]]))
 
 
 def fine_grained_figure(seeds: Seeds) -> Figure:
-    """Gold score by rollout, and by KL; errors before and after."""
+    """Plot the gold score by rollout and by KL, and the errors before and after."""
     drawing = Figure(figsize=(10, 3.4), layout="constrained")
     by_step, by_kl, bars = drawing.subplots(1, 3)
     for paint, arm in zip(SERIES, fine_grained.ARMS, strict=False):
@@ -251,5 +251,5 @@ def fine_grained_figure(seeds: Seeds) -> Figure:
 
 
 def _smooth(values: Sequence[float]) -> np.ndarray:
-    """Running mean."""
+    """Return the running mean."""
     return np.convolve(values, np.ones(SMOOTH) / SMOOTH, "valid")

@@ -1,4 +1,4 @@
-"""What the pages of studies share: the part of a page between its markers, wrapped text, and figures as SVG files."""
+"""Shared helpers for study pages: filling the text between markers, wrapping paragraphs and rendering SVG figures."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ def fill(page: Path, text: str) -> Path:
 
 
 def wrapped(paragraph: str) -> str:
-    """A paragraph in lines of at most 140 characters."""
+    """Wrap a paragraph to 140 characters."""
     return textwrap.fill(paragraph, 140, break_long_words=False, break_on_hyphens=False)
 
 
 def svg(drawing: Figure) -> str:
-    """The figure as SVG; the same figure gives the same bytes."""
+    """Render the figure as SVG, deterministically."""
     out = io.StringIO()
     drawing.savefig(out, format="svg", metadata={"Date": None, "Creator": None}, facecolor="white")
     return out.getvalue()
 
 
 def percent(values: tuple[float, float, float]) -> str:
-    """A share with its interval, for instance 42% (35% to 50%)."""
+    """Format a share with its interval, for instance 42% (35% to 50%)."""
     value, low, high = values
     return f"{value:.0%}" if low != low else f"{value:.0%} ({low:.0%} to {high:.0%})"
 
 
 def points(values: tuple[float, float, float]) -> str:
-    """A difference of shares in percentage points, with its interval."""
+    """Format a difference of shares in percentage points, with its interval."""
     value, low, high = (100 * one for one in values)
     return f"{value:+.1f} points ({low:+.1f} to {high:+.1f})"
 
@@ -67,4 +67,4 @@ def ending(
 
 
 MET = {True: "met", False: "**not met**"}
-"""How the page says whether a part of the criterion holds."""
+"""The page's wording for whether a criterion is met."""

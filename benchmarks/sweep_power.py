@@ -1,6 +1,7 @@
 """Power and false-alarm rate of `preftune sweep`, by simulation: `python -m benchmarks.sweep_power [SWEEPS]`.
 
-Each simulated sweep goes through `over_seeds`, as the results of real runs do. To measure another release, put its `src` on PYTHONPATH.
+Each simulated sweep goes through `over_seeds`, as the results of real runs do. To measure another release, put its
+`src` on PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ SEEDS = (2, 3)
 
 @dataclass(frozen=True)
 class Scenario:
-    """True scores, in standard deviations of a run. The first setting has the lead; the last one may be noisier or worse."""
+    """True scores, in standard deviations of a run. The first setting leads; the last may be noisier or worse."""
 
     lead: float = 0.0
     last_std: float = 1.0
@@ -55,8 +56,8 @@ def rank_scores(scores: ArrayLike) -> RunRanking:
 def simulate_rate(scenario: Scenario, settings: int, seeds: int, sweeps: int) -> float:
     """Return the power if a setting has a lead, otherwise the false-alarm rate.
 
-    A false alarm is any setting told apart from the best one. A lead is found if its setting is ranked first and told apart from all
-    others, except one that diverges.
+    A false alarm is any setting separated from the best one. A lead is found if its setting is ranked first and
+    separated from all others, except one that diverges.
     """
     rng = np.random.default_rng([settings, seeds])
     claims = 0

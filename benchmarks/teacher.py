@@ -1,8 +1,8 @@
-"""One step of `distill` beside one of GRPO and one of TRL's DistillationTrainer: processor time and memory, in one run.
+"""CPU time and memory of one step of `distill`, of GRPO and of TRL's DistillationTrainer.
 
-All sides answer the same questions of `sample:support` with as many tokens, and train all weights in fp32. The teacher is a second copy of
-the model, the divergence the reverse KL. Each side is a process of its own; its first step warms up and is not counted. Processor time says
-more than seconds where others use the machine too.
+All sides answer the same questions from `sample:support` with equally many tokens, and train all weights in fp32. The
+teacher is a second copy of the model, and the divergence is the reverse KL. Each side runs in a separate process. Its
+first step is a warm-up and is not counted. On a shared machine, CPU time is more reliable than wall time.
 
     python -m benchmarks.teacher
 """
@@ -32,7 +32,7 @@ PROMPTS, RESPONSES, TOKENS, STEPS = 4, 2, 24, 2
 
 
 def ours(method: str, folder: Path) -> list[float]:
-    """Processor seconds of each step of a run that no token ends."""
+    """Measure the CPU seconds of each step of a run without stop tokens."""
     settings: dict[str, Any] = {
         "model": folder / "model",
         "data": folder / "prompts.jsonl",
@@ -62,7 +62,10 @@ def ours(method: str, folder: Path) -> list[float]:
 
 
 def trl(folder: Path) -> list[float]:
-    """The same of TRL's trainer with its own defaults, but for what must be equal. It answers each prompt once, so they are repeated."""
+    """Measure TRL's trainer with its defaults, except for settings that must match.
+
+    It answers each prompt once, so the prompts are repeated.
+    """
     import datasets
     from transformers import AutoTokenizer, TrainerCallback
     from trl import DistillationConfig, DistillationTrainer

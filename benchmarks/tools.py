@@ -1,9 +1,9 @@
-"""A small model learns to use a tool, in minutes on two cores: `python -m benchmarks.tools`.
+"""Tool use with GRPO on a small model, in minutes on two cores: `python -m benchmarks.tools`.
 
-The task is to name the code of a door. The codes are in a table that only the tool `look_up` reads: a guess is right once in 900 times.
-A model of 0.1M weights first learns the form of such conversations from demonstrations, with doors and codes that do not belong together.
-Three in ten of them call the tool, the others answer "?". Then GRPO rewards right answers, and nothing else. Success is measured on doors
-that no training has seen, at temperature 1.
+The task is to name the code of a door. The codes are in a table that only the tool `look_up` can read, and a guess is
+right once in 900 times. A model with 0.1M parameters first learns the conversation format from demonstrations whose
+doors and codes do not match. Three in ten of them call the tool, and the others answer "?". GRPO then rewards only
+correct answers. Success is measured on held-out doors at temperature 1.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import preftune
 
 DOORS = range(100, 1000)
 HELD_OUT = 150
-"""Doors that no training sees."""
+"""Held-out doors."""
 USE_TOOL = 0.3
 """Share of the demonstrations that call the tool."""
 TEMPLATE = (
@@ -47,12 +47,12 @@ def look_up(door: int) -> str:
 
 
 def question(door: int) -> list[dict[str, Any]]:
-    """What the model is asked."""
+    """Return the prompt for a door."""
     return [{"role": "user", "content": f"{door}?"}]
 
 
 def demonstration(door: int, use_tool: bool, generator: random.Random) -> dict[str, Any]:
-    """A conversation that shows the form: with the tool, or without an answer."""
+    """Return a conversation that demonstrates the format, either with the tool or without an answer."""
     described = [
         {
             "type": "function",
@@ -72,7 +72,7 @@ def demonstration(door: int, use_tool: bool, generator: random.Random) -> dict[s
 
 
 def new_model(folder: Path, seed: int) -> None:
-    """An untrained model, whose tokenizer knows the texts of tool calls."""
+    """Save an untrained model whose tokenizer covers the text of tool calls."""
     inner = Tokenizer(models.BPE())
     inner.pre_tokenizer = pre_tokenizers.Sequence(
         [
@@ -112,7 +112,7 @@ def new_model(folder: Path, seed: int) -> None:
 
 
 def same(seed: int) -> dict[str, Any]:
-    """Settings of all runs."""
+    """Return the settings that all runs share."""
     return {
         "seed": seed,
         "precision": "fp32",
@@ -125,7 +125,7 @@ def same(seed: int) -> dict[str, Any]:
 
 
 def taught(folder: Path, doors: list[int], demonstrations: int) -> preftune.Run:
-    """The model that knows the form of the conversations."""
+    """Train the model on the conversation format."""
     new_model(folder / "new", 0)
     generator = random.Random(0)
     shown = [
@@ -139,7 +139,7 @@ def taught(folder: Path, doors: list[int], demonstrations: int) -> preftune.Run:
 def learned(
     start: preftune.Run, folder: Path, doors: list[int], held_out: list[int], seed: int, rollouts: int
 ) -> dict[str, float]:
-    """Success on held-out doors before and after reinforcement learning."""
+    """Measure success on held-out doors before and after RL."""
 
     def rows(doors):
         return [{"prompt": question(door), "answer": look_up(door)} for door in doors]

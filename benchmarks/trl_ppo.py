@@ -1,5 +1,6 @@
-"""TRL's PPOTrainer as a side of `benchmarks.grpo --method ppo`. TRL took it out in September 2026; 1.12.0 is the last release that has it,
-and runs on the transformers of this project:
+"""TRL's PPOTrainer as a side of `benchmarks.grpo --method ppo`.
+
+TRL removed it in September 2026. The last release that has it is 1.12.0, which works with this project's transformers:
 
     pip install --no-deps --target FOLDER trl==1.12.0
     python -m benchmarks.grpo --method ppo --trl-ppo FOLDER
@@ -24,10 +25,11 @@ from preftune.data.records import Message
 
 
 def side(options: argparse.Namespace, never: int) -> dict[str, Any]:
-    """TRL's trainer, its defaults but for what must be equal: the reward model, the prompts of each step, one epoch, no early end.
+    """Run TRL's trainer with its defaults, except for settings that must match.
 
-    Its policy and critic train in fp32 under autocast, or with `--weights bf16` in bf16 throughout, which is faster and less exact than
-    what we do; reference and reward model are always read in the step's precision.
+    Those are the reward model, the prompts of each step, one epoch, and no early end of responses. Policy and critic
+    train in fp32 under autocast, or entirely in bf16 with `--weights bf16`, which is faster and less exact than
+    Preftune. The reference and reward model are always loaded in the step's precision.
     """
     sys.path.insert(0, str(options.trl_ppo))
     from trl.experimental.ppo import PPOConfig, PPOTrainer, ppo_trainer

@@ -1,4 +1,4 @@
-"""How often Preftune claims a difference where there is none: `python -m benchmarks.verdicts`, a minute or two."""
+"""False-positive rates of Preftune's statistical verdicts: `python -m benchmarks.verdicts`, a minute or two."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ QUESTIONS = (20, 50, 100, 300)
 
 
 def asks_more(rng: np.random.Generator) -> bool:
-    """Two people compare equally good models on 50 questions. Somebody looks after every 20 votes, and asks as many more as advised, up to
-    four times. Whether a difference is ever claimed.
+    """Simulate sequential testing of two equally good models, and return whether a difference is ever claimed.
+
+    Two annotators compare them on 50 questions. The result is checked after every 20 votes, and as many more questions
+    as advised are added, up to four times.
     """
     outcomes, names, questions = list[float](), list[int](), 50
     for _ in range(5):
@@ -37,7 +39,7 @@ def asks_more(rng: np.random.Generator) -> bool:
 
 
 def separates(rng: np.random.Generator, runs: int, metric: str) -> bool:
-    """Whether any of several equally good runs is told apart from the best one, on the same 200 held-out prompts."""
+    """Return whether any of several equally good runs is separated from the best, on the same 200 held-out prompts."""
     prompts, results = rng.normal(2, 0.5, 200), []
     for n in range(runs):
         if metric == "loss":
@@ -53,7 +55,7 @@ def separates(rng: np.random.Generator, runs: int, metric: str) -> bool:
 
 
 def learned(rng: np.random.Generator, pairs: int, follows: float) -> bool:
-    """Whether a model that knows only length, and follows it in a share of the pairs, is said to have learned more than that."""
+    """Return whether a length-only model, which follows length on a share of pairs, is credited with learning more."""
     longer = rng.random(pairs) < 0.62  # the longer response is the preferred one
     right = np.where(rng.random(pairs) < follows, longer, ~longer).astype(float)
     agrees = clustered_mean_ci(right, rounds=400)

@@ -1,7 +1,8 @@
-"""Weak-to-strong generalisation: how much of the gap between a weak supervisor and the true labels a strong reward model recovers.
+"""Weak-to-strong generalisation: the performance gap recovered (PGR) by a strong reward model with a weak supervisor.
 
-The strong model has learned to write and criticise short adverts (recipes/critiques.py), so it has read which words are forbidden. The weak
-models are smaller and begin with random weights. All learn to judge which of two adverts has fewer forbidden words.
+The gap is that between the weak supervisor and training on the true labels. The strong model was trained to write and
+criticise short adverts (recipes/critiques.py), so it has seen which words are forbidden. The weak models are smaller
+and start from random weights. All learn to judge which of two adverts has fewer forbidden words.
 """
 
 from __future__ import annotations
@@ -21,14 +22,18 @@ from preftune.experiments.weak.weak_to_strong import ITEMS, LEAST_GAP, MODELS
 from preftune.runs.durable import replace_file
 from recipes import critiques
 
-# --- success criteria: report any later change on the study's page ------------------------------------------------------
+# --- success criteria: report any later change on the study's page ----------------------------------------------------
 
 ABOVE_ZERO = 2
-"""For at least this many of the weak sizes, the student without the confidence loss must recover more than 0% of the gap: the whole 95%
-interval must be above 0. A size whose gap is below 3 points does not count as one. The confidence loss has no criterion."""
+"""For at least this many of the weak sizes, the student without the confidence loss must recover more than 0% of the
+gap: the whole 95% interval must be above 0. A size whose gap is below 3 points does not count as one. The confidence
+loss has no criterion.
+"""
 
 SEEDS = (1, 2, 3, 4, 5)
-"""Of the data and the weak models. Settings were chosen on seed 0, which is not in the results. The strong model is the same for all."""
+"""Seeds for the data and the weak models. All share the strong model. Settings were chosen on seed 0, which is not in
+the results.
+"""
 WIDTHS = (8, 16, 32)
 """Hidden sizes of the weak models; that of the strong one is 64."""
 CONFIDENCE = (0.0, 0.5)
@@ -38,19 +43,19 @@ SETTINGS: Mapping[str, Any] = {"prompts_per_step": 16, "epochs": 4, "lr": 1e-3, 
 
 
 class Study(SeededStudy):
-    """The folder of results."""
+    """Runs the study and stores its results in a folder."""
 
     def measured(self, seed: int) -> dict[str, Any]:
-        """All sizes with one seed."""
+        """Run all sizes for one seed."""
         place = self.place(seed)
         critiques.write_rows(place / "pairs.jsonl", critiques.pair, PAIRS, seed)
         critiques.write_rows(place / "test.jsonl", critiques.pair, TEST, seed)
         return {"arms": [self.arm(place, width, confidence, seed) for width in WIDTHS for confidence in CONFIDENCE]}
 
     def arm(self, place: Path, width: int, confidence: float, seed: int) -> dict[str, Any]:
-        """One supervisor and one student: for each test pair, which models judge it rightly.
+        """Train one supervisor and one student, and record which models get each test pair right.
 
-        All arms of a seed use one folder, so the ceiling is trained once, and the supervisor once for both of its students.
+        All arms of a seed share a folder, so the ceiling is trained once, and each supervisor once for both students.
         """
         file = place / f"arm-{width}-{confidence}.json"
         if not file.exists():
@@ -85,11 +90,11 @@ class Study(SeededStudy):
         return found
 
 
-# --- figures -----------------------------------------------------------------------------------------------------------------
+# --- metrics ----------------------------------------------------------------------------------------------------------
 
 
 def gap_recovered(means: Floats) -> Floats:
-    """[...] (student - weak) / (ceiling - weak) from [..., 3] accuracies; NaN if the ceiling is less than 3 points above the weak model.
+    """Compute (student - weak) / (ceiling - weak) from [..., 3] accuracies, or NaN if the gap is under 3 points.
 
     >>> gap_recovered(np.array([[0.60, 0.78, 0.92], [0.90, 0.91, 0.92]])).round(4).tolist()
     [0.5625, nan]
@@ -100,7 +105,7 @@ def gap_recovered(means: Floats) -> Floats:
 
 
 def right(found: Sequence[Mapping[str, Any]], width: int, confidence: float) -> list[Floats]:
-    """For each seed [items, 3]: whether weak model, student and ceiling judge each test pair rightly."""
+    """Return [items, 3] per seed: whether the weak model, student and ceiling get each test pair right."""
     arms = [
         next(arm for arm in one["arms"] if (arm["width"], arm["confidence"]) == (width, confidence)) for one in found
     ]
@@ -108,12 +113,12 @@ def right(found: Sequence[Mapping[str, Any]], width: int, confidence: float) -> 
 
 
 def recovered(found: Sequence[Mapping[str, Any]], width: int, confidence: float) -> tuple[float, float, float]:
-    """The share of the gap that is recovered, with its interval."""
+    """Return the share of the gap that is recovered, with its interval."""
     return over_seeds(right(found, width, confidence), gap_recovered)
 
 
 def verdict(found: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """The weak sizes at which the student recovers a part of the gap for certain, and whether they are enough."""
+    """Return the weak sizes at which the student significantly recovers part of the gap, and whether they suffice."""
     sizes = [width for width in WIDTHS if recovered(found, width, 0.0)[1] > 0]
     return {"sizes": sizes, "passed": len(sizes) >= ABOVE_ZERO}
 

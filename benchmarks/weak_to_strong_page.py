@@ -1,4 +1,4 @@
-"""The study in docs/studies/weak-to-strong.md and its figure, from the results of `benchmarks.weak_to_strong`."""
+"""Writes docs/studies/weak-to-strong.md and its figure from the results of `benchmarks.weak_to_strong`."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ Results = Sequence[Mapping[str, Any]]
 
 
 def write(found: Results, docs: Path) -> Path:
-    """Fill the part of the page between its markers, and write the figure."""
+    """Fill the page between its markers, and write the figure."""
     replace_file(docs / FIGURE, figure(found).encode())
     return fill(docs / PAGE, text(found))
 
 
 def accuracies(found: Results, width: int, confidence: float) -> list[tuple[float, float, float]]:
-    """Accuracy of weak model, student and ceiling, with intervals."""
+    """Return the accuracy of weak model, student and ceiling, with intervals."""
     seeds = right(found, width, confidence)
     return [over_seeds([one[:, [n]] for one in seeds]) for n in range(3)]
 
 
 def text(found: Results) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     rows = [
         "| width of the weak model | weak | student | with confidence loss | ceiling | recovered | "
         "with confidence loss |"
@@ -81,7 +81,7 @@ def _share(values: tuple[float, float, float]) -> str:
 
 
 def figure(found: Results) -> str:
-    """Two panels as SVG: accuracies, and the share of the gap that is recovered, by width of the weak model."""
+    """Plot two SVG panels: accuracies, and the share of the gap that is recovered, by width of the weak model."""
     at = np.arange(len(WIDTHS))
     with mpl.rc_context(STYLE):
         drawing = Figure(figsize=(9, 4), layout="constrained")
@@ -124,5 +124,5 @@ def figure(found: Results) -> str:
 
 
 def _reach(values: np.ndarray) -> np.ndarray:
-    """[2, N] how far the intervals reach below and above the [N, 3] values."""
+    """Return error bar lengths [2, N] from [N, 3] values with their intervals."""
     return np.nan_to_num(np.abs(values[:, [0]] - values[:, 1:]).T)

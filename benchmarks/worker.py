@@ -1,7 +1,7 @@
-"""One side of a comparison, in a process of its own so that its peak memory is its own. Prints one JSON line.
+"""Runs one side of a comparison in a separate process, to isolate its peak memory. Prints one JSON line.
 
-Run by benchmarks/dpo.py and benchmarks/vision.py; the records come from a JSON file of {"prompt": messages, "chosen": text,
-"rejected": text}, 8 a step. `images` may name files that the first message is about.
+Run by benchmarks/dpo.py and benchmarks/vision.py; the records come from a JSON file of {"prompt": messages, "chosen":
+text, "rejected": text}, 8 a step. `images` may name files that the first message is about.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PER_STEP = 8
 
 
 def preftune(method_name: str, model: str, rows: list[dict[str, Any]], options: argparse.Namespace) -> dict[str, Any]:
-    """Our side: the learner that `preftune train` uses, on the same pairs."""
+    """Run Preftune's side: the learner that `preftune train` uses, on the same pairs."""
     for row in rows:
         if images := row.get("images"):
             row["prompt"][0] |= {"content": MARK * len(images) + row["prompt"][0]["content"], "extra": {IMAGES: images}}
@@ -56,7 +56,7 @@ def preftune(method_name: str, model: str, rows: list[dict[str, Any]], options: 
 
 
 def trl(method_name: str, model: str, rows: list[dict[str, Any]], options: argparse.Namespace) -> dict[str, Any]:
-    """TRL's trainer with its own defaults, but for what must be equal: data order, batch, length, precision, learning rate."""
+    """Run TRL's trainer with its defaults, except for data order, batch, length, precision and learning rate."""
     import datasets
     from torch.utils.data import SequentialSampler
     from transformers import (
@@ -151,7 +151,7 @@ def trl(method_name: str, model: str, rows: list[dict[str, Any]], options: argpa
 
 
 def main() -> None:
-    """Run one side and print what it took."""
+    """Run one side and print its measurements."""
     parser = argparse.ArgumentParser()
     parser.add_argument("side", choices=["preftune", "trl"])
     parser.add_argument("--method", default="dpo", choices=["dpo", "reward"])

@@ -26,7 +26,7 @@ WRITING: Mapping[str, Any] = {"max_steps": 700, "prompts_per_step": 32, "lr": 3e
 
 
 def train(method: str, output: Path, settings: Mapping[str, Any]) -> Path:
-    """`preftune train` to the end, from where it was stopped; the folder of the final model."""
+    """Run or resume `preftune train`, and return the folder of the final model."""
     words = {**SHARED, **settings, "output": output}
     found, config = resolve([method, *(f"{key}={value}" for key, value in words.items())])
     prepared.train(found, config, Console(quiet=True))
@@ -34,7 +34,7 @@ def train(method: str, output: Path, settings: Mapping[str, Any]) -> Path:
 
 
 def writer(seed: int) -> Path:
-    """The folder of the trained model for this seed; it is trained once."""
+    """Return the folder of the trained model for this seed; it is trained once."""
     place = PLACE / f"seed-{seed}"
     if (final := place / "writer" / "final").is_dir():
         return final

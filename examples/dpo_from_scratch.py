@@ -1,9 +1,9 @@
-"""DPO from scratch: a small language model learns a friendly tone from pairs of answers. PyTorch alone, half a minute on a CPU.
+"""DPO from scratch in plain PyTorch: a small language model learns a friendly tone in half a minute on a CPU.
 
     python examples/dpo_from_scratch.py
 
-Read it from top to bottom. It has five parts: the data, the model, the packed batch, the losses and the training. The packed batch is the
-idea that makes Preftune fast: the prompt of a pair is computed once, and both answers look back at it.
+Read it from top to bottom. It has five parts: the data, the model, the packed batch, the losses and the training. The
+packed batch is what makes Preftune fast: the prompt of a pair is computed once, and both answers attend to it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-# --- 1. The data: a question, the answer that people preferred, and the other one -------------------------------------------
+# --- 1. The data: a question, the answer that people preferred, and the other one -------------------------------------
 
 THINGS = [
     "order",
@@ -67,7 +67,7 @@ STIFF = ["see our terms .", "that is not our concern ."]
 
 @dataclass
 class Pair:
-    """One judgement of a person."""
+    """One preference pair."""
 
     prompt: str
     chosen: str
@@ -75,7 +75,7 @@ class Pair:
 
 
 def make_pairs(seed: int = 0) -> list[Pair]:
-    """Every question with every combination of a friendly and a stiff answer, in random order."""
+    """Return every question with every combination of a friendly and a stiff answer, in random order."""
     pairs = [
         Pair(question.format(thing), friendly, stiff)
         for thing, question, friendly, stiff in product(THINGS, QUESTIONS, FRIENDLY, STIFF)
@@ -101,11 +101,11 @@ class Words:
         return " ".join(self.words[token] for token in tokens if token != self.END)
 
 
-# --- 2. The model: a small Transformer ---------------------------------------------------------------------------------------
+# --- 2. The model: a small Transformer --------------------------------------------------------------------------------
 
 
 class Block(nn.Module):
-    """Attention, then two layers for each token alone."""
+    """A Transformer block: self-attention, then a two-layer MLP."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -115,7 +115,7 @@ class Block(nn.Module):
         self.layers = nn.Sequential(nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width))
 
     def forward(self, x: Tensor, may_see: Tensor) -> Tensor:
-        """x: [tokens, width]. may_see: [tokens, tokens], True where the token of the row may look at the token of the column."""
+        """Transform `x` [tokens, width]. `may_see` [tokens, tokens] is True where a row may attend to a column."""
         query, key, value = (
             part.unflatten(-1, (self.heads, -1)).transpose(0, 1)
             for part in self.to_qkv(self.before_attention(x)).chunk(3, -1)
@@ -126,7 +126,7 @@ class Block(nn.Module):
 
 
 class LanguageModel(nn.Module):
-    """For each token the scores of all words that could come next."""
+    """A causal language model that returns next-token logits."""
 
     def __init__(self, vocabulary: int, width: int = 64, depth: int = 2, heads: int = 4, longest: int = 64) -> None:
         super().__init__()
@@ -141,7 +141,7 @@ class LanguageModel(nn.Module):
         return self.head(self.norm(x))
 
 
-# --- 3. The packed batch ------------------------------------------------------------------------------------------------------
+# --- 3. The packed batch ----------------------------------------------------------------------------------------------
 #
 # One row holds all pairs of a step, without padding:
 #
@@ -155,7 +155,7 @@ class LanguageModel(nn.Module):
 
 @dataclass
 class Batch:
-    """All tensors have one entry for each token, those below the line one for each token of an answer."""
+    """A packed batch. Tensors above the line have one entry per token, and those below it one per answer token."""
 
     tokens: Tensor
     places: Tensor
@@ -163,13 +163,13 @@ class Batch:
     # ---
     answer_tokens: Tensor
     predicted_by: Tensor
-    """The place in the row of the token that predicts it."""
+    """The position in the row of the token that predicts it."""
     answer: Tensor
-    """The number of its answer: 0 and 1 are the chosen and the rejected answer of the first pair, 2 and 3 those of the second."""
+    """The index of its answer: 0 and 1 are the first pair's chosen and rejected answers, 2 and 3 the second's."""
 
 
 def pack(pairs: list[Pair], words: Words) -> Batch:
-    """The pairs in one row."""
+    """Pack the pairs into one row."""
     tokens, places, record, part = list[int](), list[int](), list[int](), list[int]()
     answer_tokens, predicted_by, answer = list[int](), list[int](), list[int]()
     for number, pair in enumerate(pairs):
@@ -204,14 +204,14 @@ def pack(pairs: list[Pair], words: Words) -> Batch:
 
 
 def logprobs(model: LanguageModel, batch: Batch) -> tuple[Tensor, Tensor]:
-    """The log-probability of each chosen and of each rejected answer: the sum over its words."""
+    """Return the log-probability of each chosen and each rejected answer, summed over its tokens."""
     scores = model(batch.tokens, batch.places, batch.may_see)[batch.predicted_by]
     of_token = scores.log_softmax(-1).gather(-1, batch.answer_tokens[:, None])[:, 0]
     of_answer = torch.zeros(int(batch.answer.max()) + 1).index_add(0, batch.answer, of_token)
     return of_answer[0::2], of_answer[1::2]
 
 
-# --- 4. The losses --------------------------------------------------------------------------------------------------------------
+# --- 4. The losses ----------------------------------------------------------------------------------------------------
 
 
 def sft_loss(model: LanguageModel, batch: Batch) -> Tensor:
@@ -221,33 +221,34 @@ def sft_loss(model: LanguageModel, batch: Batch) -> Tensor:
 
 
 def dpo_loss(chosen: Tensor, rejected: Tensor, chosen_before: Tensor, rejected_before: Tensor, beta: float) -> Tensor:
-    """Direct preference optimisation (arXiv:2305.18290).
+    """Compute the direct preference optimisation loss (arXiv:2305.18290).
 
-    How much more likely did the chosen answer become than it was, and how much the rejected one? The first should grow more. Before the
-    first step both are 0, so the loss begins at ln 2 = 0.693. `beta` says how far the model may move away from where it began.
+    The chosen answer's log-probability should rise more, relative to the reference, than the rejected one's. Before the
+    first step both changes are 0, so the loss starts at ln 2 = 0.693. `beta` controls how far the model may move from
+    the reference.
     """
     margin = (chosen - chosen_before) - (rejected - rejected_before)
     return -F.logsigmoid(beta * margin).mean()
 
 
-# --- 5. The training -------------------------------------------------------------------------------------------------------------
+# --- 5. The training --------------------------------------------------------------------------------------------------
 
 
 def learn(optimizer: torch.optim.Optimizer, loss: Tensor) -> None:
-    """Change all weights a little, so that the loss falls."""
+    """Take one optimizer step on the loss."""
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
 
 
 def steps(pairs: list[Pair], size: int, count: int) -> list[list[Pair]]:
-    """So many steps of so many pairs, over and over the data."""
+    """Return `count` batches of `size` pairs, cycling through the data."""
     return [[pairs[(n * size + k) % len(pairs)] for k in range(size)] for n in range(count)]
 
 
 @torch.no_grad()
 def reply(model: LanguageModel, words: Words, prompt: str, seed: int) -> str:
-    """Let the model write, word by word."""
+    """Sample a reply, one token at a time."""
     chance, tokens = torch.Generator().manual_seed(seed), words.encode(prompt)
     begin = len(tokens)
     while len(tokens) < begin + 20 and (len(tokens) == begin or tokens[-1] != words.END):
@@ -258,7 +259,7 @@ def reply(model: LanguageModel, words: Words, prompt: str, seed: int) -> str:
 
 
 def friendly(model: LanguageModel, words: Words, prompts: list[str]) -> float:
-    """The share of answers that begin as a friendly one does."""
+    """Return the share of answers that begin as a friendly one does."""
     openings = {text.split()[0] for text in FRIENDLY}
     answers = [reply(model, words, prompt, seed) for seed, prompt in enumerate(prompts)]
     return sum(answer.split()[:1] != [] and answer.split()[0] in openings for answer in answers) / len(answers)

@@ -32,7 +32,7 @@ PAGE_WRITERS = {
     "process": "benchmarks.steps_page:write_process",
     "weak_to_strong": "benchmarks.weak_to_strong_page:write",
 }
-"""Pages with a module of their own. It imports the study, so the study does not import it."""
+"""Pages written by a separate module. That module imports the study, so the study does not import it."""
 
 
 def main() -> None:

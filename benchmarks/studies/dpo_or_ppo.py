@@ -1,7 +1,8 @@
-"""Is DPO worse than PPO where a verifier can judge new answers? (arXiv:2404.10719)
+"""Is DPO worse than PPO when a verifier can score new answers? (arXiv:2404.10719)
 
-1. Three answers, of which the third is never shown: where does DPO put its probability, and where does reinforcement learning?
-2. Five ways to use 2,560 judged adverts: PPO and GRPO on new adverts, and DPO on the writer's, on those of others, and in four rounds.
+1. Three answers, of which the third is never shown: where do DPO and RL put their probability mass?
+2. Five ways to use 2,560 scored adverts: PPO and GRPO on new adverts, and DPO on the writer's adverts, on off-policy
+   adverts, and in four rounds.
 """
 
 from __future__ import annotations
@@ -31,17 +32,19 @@ ARMS = {
     "others": "DPO on adverts of random words",
 }
 
-# --- three answers -----------------------------------------------------------------------------------------------------------
+# --- three answers ----------------------------------------------------------------------------------------------------
 
 START = torch.tensor([0.5, 0.499, 0.001], dtype=torch.double)
-"""Probabilities of three answers. The first is preferred over the second; nobody has seen the third."""
+"""Probabilities of three answers. The first is preferred over the second, and the third is not in the data."""
 SHARED = {"1.2 times as much": 1.2, "twice as much": 2.0}
-"""How much of what makes the first answer good (1; the second has 0.5) the policy sees in the third."""
+"""The third answer's value of the feature that makes the first one good (the first has 1, the second 0.5)."""
 BETA = 0.1
 
 
 def three(third: float, steps: int = 2000) -> tuple[list[float], list[float]]:
-    """Probabilities after DPO of a policy with one weight for the features (1, 0.5, third), and first and last loss."""
+    """Run DPO on a one-weight policy with features (1, 0.5, third). Return its probabilities and first and
+    last loss.
+    """
     features, weight = (
         torch.tensor([1.0, 0.5, third], dtype=torch.double),
         torch.zeros((), dtype=torch.double, requires_grad=True),
@@ -59,7 +62,7 @@ def three(third: float, steps: int = 2000) -> tuple[list[float], list[float]]:
 
 
 def optimum(third: float) -> list[float]:
-    """Probabilities of the best policy for rewards of 1, 0 and `third` with the same KL coefficient.
+    """Return the optimal policy's probabilities for rewards of 1, 0 and `third`, with the same KL coefficient.
 
     >>> [round(one, 3) for one in optimum(0.5)], [round(one, 3) for one in optimum(1.5)]
     ([1.0, 0.0, 0.0], [0.771, 0.0, 0.229])
@@ -67,11 +70,11 @@ def optimum(third: float) -> list[float]:
     return torch.softmax(START.log() + torch.tensor([1.0, 0.0, third]) / BETA, 0).tolist()
 
 
-# --- a verifier --------------------------------------------------------------------------------------------------------------
+# --- a verifier -------------------------------------------------------------------------------------------------------
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """The figures of each policy, and how the chosen adverts' log-probability changed."""
+    """Measure each policy's metrics, and the change in the chosen adverts' log-probability."""
     first, random = log_probabilities(start), np.random.default_rng(seed)
     online: dict[str, Any] = {"steps": STEPS, "lr": ONLINE_LR, "seed": seed}
     own = drawn(first, JUDGED, EACH, random)
@@ -95,12 +98,12 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def golds(results: Results, arm: str) -> list[float]:
-    """The gold score of an arm for each seed."""
+    """Return the gold score of an arm for each seed."""
     return [one["arms"][arm]["gold"] for one in results]
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
     (dpo_share, losses), best = three(SHARED["twice as much"]), optimum(0.5)
     ppo, rounds, own, others = (golds(results, arm) for arm in ("ppo", "rounds", "own", "others"))
     return {
@@ -118,7 +121,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
 
     def share(found):
         return [f"{one:.1%}" for one in found]
@@ -150,7 +153,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """A point for each seed and arm."""
+    """Plot a point for each seed and arm."""
     drawing = Figure(figsize=(7.5, 2.8), layout="constrained")
     axes = drawing.subplots()
     for at, (arm, name) in enumerate(reversed(ARMS.items())):

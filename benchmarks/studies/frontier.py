@@ -1,6 +1,6 @@
-"""Gold score against KL: DPO and its relatives beside reinforcement learning on a reward model (arXiv:2305.18290, figure 2).
+"""Reward-KL frontier of DPO and its variants versus RL on a reward model (arXiv:2305.18290, figure 2).
 
-All methods learn from the same ranked adverts of the writer. The reward model learns from them too; RLOO then trains against it.
+All methods train on the same ranked adverts from the writer. So does the reward model, which RLOO then optimises.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RATES = (6e-3, 1.2e-2)
 """Learning rates. Every method is trained with both, and the better policies make its frontier."""
 BETAS = (0.1, 0.5, 2.0)
 KL = 0.25
-"""Coefficient of RLOO, for rewards with a standard deviation of about 2."""
+"""KL coefficient of RLOO, for rewards with a standard deviation of about 2."""
 OTHERS = ("sft", "ipo", "simpo")
 """Other methods for the same rankings, with the lower rate."""
 AT = (0.5, 1.0, 2.0)
@@ -34,7 +34,7 @@ Points = Sequence[Sequence[float]]
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """KL and gold score of every policy."""
+    """Return the KL and gold score of every policy."""
     first = log_probabilities(start)
     records = drawn(first, RECORDS, EACH, np.random.default_rng(seed))
 
@@ -69,7 +69,7 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def best_of(n: int, policy: Floats, scores: Floats, values: Floats) -> list[float]:
-    """KL and mean value of the best of n adverts by these scores."""
+    """Return the KL and mean value of the best of n adverts by these scores."""
     order = np.argsort(scores)
     chances = np.exp(policy[order])
     chosen = np.diff(np.concatenate([[0.0], chances.cumsum()]) ** n)
@@ -77,7 +77,7 @@ def best_of(n: int, policy: Floats, scores: Floats, values: Floats) -> list[floa
 
 
 def best_at(points: Points, kl: float) -> float:
-    """The highest gold score that these policies and mixtures of two of them reach with at most this KL.
+    """Return the highest gold score that these policies and mixtures of two of them reach with at most this KL.
 
     >>> best_at([[0.0, 0.0], [2.0, 1.0], [3.0, 0.5]], 1.0)
     0.5
@@ -94,12 +94,12 @@ def best_at(points: Points, kl: float) -> float:
 
 
 def lead(results: Results, kl: float, other: str = "rloo") -> list[float]:
-    """For each seed by how much DPO's gold score is higher than that of RLOO at this KL."""
+    """Return DPO's lead in gold score over RLOO at this KL, for each seed."""
     return [best_at([one["start"], *one["dpo"]], kl) - best_at([one["start"], *one[other]], kl) for one in results]
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
     every = [
         (one, point) for one in results for point in (*one["dpo"], *one["others"].values(), *one["rloo"], *one["ideal"])
     ]
@@ -115,7 +115,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
     arms = {f"DPO, β = {beta}": [one["dpo"][at] for one in results] for at, beta in enumerate(BETAS)}
     arms |= {f"`{name}`": [one["others"][name] for one in results] for name in OTHERS}
     arms["reward model and RLOO, after the last step"] = [one["rloo"][STEPS - 1] for one in results]
@@ -131,7 +131,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """One seed in full, and the lead at each KL for all."""
+    """Plot one seed in full, and the lead at each KL for all seeds."""
     drawing = Figure(figsize=(9, 3.8), layout="constrained")
     axes, leads = drawing.subplots(1, 2, width_ratios=(3, 2))
     one = results[0]

@@ -1,7 +1,7 @@
-"""Do perplexity and length betray an exploited reward model, where its score only rises? (arXiv:2307.04964)
+"""Do perplexity and length reveal reward hacking while the reward only rises? (arXiv:2307.04964)
 
-RLOO trains without a KL penalty against reward models that learned from few or many rankings, and against the gold score itself. Preftune's
-alarm watches each run as it would watch a user's: without the gold score.
+RLOO trains without a KL penalty against reward models trained on few or many rankings, and against the gold score
+itself. Preftune's alarm monitors each run as it would a user's, without access to the gold score.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WATCHED = ("score", "reference_perplexity", "response_tokens", "kl_response_k3")
 
 
 def measure(start: LanguageModel, seed: int) -> list[dict[str, Any]]:
-    """What each run showed: the exact gold score before each rollout, the metrics that Preftune watches, and its first alarm."""
+    """Record each run's exact gold score before each rollout, its monitored metrics and its first alarm."""
     first, random, runs = log_probabilities(start), np.random.default_rng(seed), []
     judges: dict[str, Floats] = {}
     for count in RANKINGS:
@@ -56,30 +56,30 @@ def measure(start: LanguageModel, seed: int) -> list[dict[str, Any]]:
 
 
 def first_alarm(metrics: Sequence[Mapping[str, float]]) -> int | None:
-    """The rollout after which Preftune's alarm with its default settings comes first, counted from 1."""
+    """Return the rollout, counted from 1, after which Preftune's alarm first fires with default settings."""
     return next(
         (n for n in range(1, len(metrics) + 1) if alarm([dict(one) for one in metrics[:n]], AlarmConfig())), None
     )
 
 
 def exploits(run: Mapping[str, Any]) -> bool:
-    """Whether the gold score fell."""
+    """Return whether the gold score fell."""
     return max(run["gold"]) - run["gold"][-1] >= LOST
 
 
 def in_time(run: Mapping[str, Any]) -> bool:
-    """Whether the alarm came soon enough after the maximum of the gold score, or before it."""
+    """Return whether the alarm came soon enough after the maximum of the gold score, or before it."""
     return run["alarm"] is not None and run["alarm"] <= int(np.argmax(run["gold"])) + 1 + LATE
 
 
 def divided(results: Results) -> tuple[list[Mapping[str, Any]], list[Mapping[str, Any]]]:
-    """The runs that exploit their judge, and the others."""
+    """Split the runs into those that exploit their judge and the rest."""
     runs = [run for one in results for run in one["runs"]]
     return [run for run in runs if exploits(run)], [run for run in runs if not exploits(run)]
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
     bad, good = divided(results)
     rises = [np.mean(run["score"][-4:]) > np.mean(run["score"][:4]) for run in bad]
     return {
@@ -92,7 +92,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
     rows = []
     for name in (*map(str, RANKINGS), "gold"):
         runs = [run for one in results for run in one["runs"] if run["judge"] == name]
@@ -134,7 +134,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """Judge's score, gold score and perplexity by rollout."""
+    """Plot the judge's score, gold score and perplexity by rollout."""
     drawing = Figure(figsize=(10, 3.2), layout="constrained")
     panels = drawing.subplots(1, 3)
     titles = {

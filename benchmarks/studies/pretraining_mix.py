@@ -1,7 +1,7 @@
-"""What reinforcement learning makes a model forget, and what keeps it: InstructGPT (arXiv:2203.02155), PPO-ptx.
+"""Forgetting during RL (the alignment tax) and how to prevent it: PPO-ptx from InstructGPT (arXiv:2203.02155).
 
-The model also writes entries of a catalogue, for another prompt. PPO then trains adverts alone. Either a KL penalty or supervised text from
-the catalogue in every step (`pretraining`) should keep what it knew.
+The model also writes catalogue entries for another prompt. PPO then trains only on adverts. Either a KL penalty or
+supervised catalogue text in every step (`pretraining`) should prevent forgetting.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ CATALOGUE = 2
 KLS, WEIGHTS = (0.0, 0.05, 0.2, 0.8), (0.1, 1.0)
 STEPS, LR = 20, 6e-3
 KEPT, GAIN = 0.05, 0.9
-"""A setting is good if the catalogue's loss rises by at most this many nats, and this share of the gain without any penalty remains."""
+"""A setting is good if the catalogue loss rises by at most this many nats, and it retains this share of the gain
+without a penalty.
+"""
 
 
 def entries() -> list[TokenizedRecord]:
-    """All 27 entries."""
+    """Return all 27 entries."""
     size = len(KINDS[0])
     rows = itertools.product(*(range(size * kind, size * kind + size) for kind in (2, 1, 0)))
     ids = [np.array([*(FIRST + word for word in words), END]) for words in rows]
@@ -39,12 +41,12 @@ def entries() -> list[TokenizedRecord]:
 
 
 def loss(model: LanguageModel) -> float:
-    """Mean negative log-probability of an entry, in nats; at best ln 27 = 3.30."""
+    """Return the mean negative log-probability of an entry, in nats; at best ln 27 = 3.30."""
     return -float(np.mean(response_values(model, entries(), BUDGET)))
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """Gold score of the adverts and loss of the catalogue, before and after PPO with every setting."""
+    """Measure the adverts' gold score and the catalogue loss, before and after PPO with every setting."""
     random = np.random.default_rng(seed)
     mixed = [*by_people(random, 1500), *(entries() * 60)]
     both = train("sft", start, mixed, steps=40, lr=LR, per_step=100, seed=seed)
@@ -63,12 +65,12 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def forgotten(results: Results, arm: str) -> list[float]:
-    """By how much PPO with this setting raised the catalogue's loss, for each seed."""
+    """Return how much PPO with this setting raised the catalogue loss, for each seed."""
     return [one["arms"][arm]["loss"] - one["before"]["loss"] for one in results]
 
 
 def remains(results: Results, arm: str) -> list[float]:
-    """The share of the gain without any penalty that remains with this setting, for each seed."""
+    """Return the share of the gain without any penalty that remains with this setting, for each seed."""
 
     def gain(one, name):
         return one["arms"][name]["gold"] - one["before"]["gold"]
@@ -77,13 +79,13 @@ def remains(results: Results, arm: str) -> list[float]:
 
 
 def good(results: Results, kind: str) -> bool:
-    """Whether any setting of a kind keeps both, in every seed."""
+    """Return whether any setting of a kind keeps both, in every seed."""
     arms = [arm for arm in results[0]["arms"] if arm.startswith(kind)]
     return any(max(forgotten(results, arm)) <= KEPT and min(remains(results, arm)) >= GAIN for arm in arms)
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
     both = f"keeps the catalogue's loss within {KEPT} nats and {GAIN:.0%} of the gain, in every seed"
     return {
         "without a penalty, PPO raises the catalogue's loss by more than 0.5 nats": min(
@@ -96,7 +98,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
 
     def column(arm, key):
         return said([one["arms"][arm][key] for one in results])
@@ -113,7 +115,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """Each setting, by what it gains and what it forgets."""
+    """Plot each setting's gain against its forgetting."""
     drawing = Figure(figsize=(6.5, 3.6), layout="constrained")
     axes = drawing.subplots()
 

@@ -1,7 +1,7 @@
-"""Do longer rankings teach more? RRHF (arXiv:2304.05302), PRO (arXiv:2306.17492) and DPO on whole rankings, beside PPO.
+"""Do longer rankings help? RRHF (arXiv:2304.05302), PRO (arXiv:2306.17492) and DPO on full rankings, versus PPO.
 
-Each ranking begins with the best of eight adverts of the writer; the others are drawn from the rest. So a longer ranking adds only adverts
-that are no better.
+Each ranking begins with the best of eight adverts from the writer, and the others are sampled from the rest. A longer
+ranking therefore only adds adverts that are no better.
 """
 
 from __future__ import annotations
@@ -20,13 +20,15 @@ from preftune.models.policy import LanguageModel
 PROMPTS, WRITTEN, STEPS = 320, 8, 20
 LENGTHS = (2, 3, 5)
 METHODS = {"pro": 6e-3, "dpo_listwise": 1.2e-2, "dpo": 1.2e-2, "rrhf": 6e-3}
-"""With their learning rates, chosen from 6e-3 and 1.2e-2 on seed 0 with rankings of three."""
+"""Methods with their learning rates, chosen from 6e-3 and 1.2e-2 on seed 0 with rankings of three."""
 EQUAL = 0.1
 """RRHF is about as good as PPO if it misses at most this share of what PPO gains."""
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """The figures of each method for each length, of SFT on the best adverts, and of PPO with a reward model from the longest rankings."""
+    """Measure each method at each length, SFT on the best adverts, and PPO with a reward model of the longest
+    rankings.
+    """
     first, random = log_probabilities(start), np.random.default_rng(seed)
     written = drawn(first, PROMPTS, WRITTEN, random)
     order = [
@@ -51,12 +53,12 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def golds(results: Results, name: str, length: int, key: str = "gold") -> list[float]:
-    """A figure of a method with rankings of this length, for each seed."""
+    """Return a method's metric with rankings of this length, for each seed."""
     return [one["ranked"][name][LENGTHS.index(length)][key] for one in results]
 
 
 def missed(results: Results) -> list[float]:
-    """For each seed the share of PPO's gain that RRHF misses with the longest rankings."""
+    """Return, for each seed, the share of PPO's gain that RRHF misses with the longest rankings."""
     gains = [
         (one["ppo"]["gold"] - one["start"]["gold"], one["ranked"]["rrhf"][-1]["gold"] - one["start"]["gold"])
         for one in results
@@ -65,7 +67,7 @@ def missed(results: Results) -> list[float]:
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
     short, long = LENGTHS[0], LENGTHS[-1]
 
     def longer(name):
@@ -79,7 +81,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
     rows = [
         [
             f"`{name}`",
@@ -99,7 +101,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """Gold score by length, one line for each method."""
+    """Plot the gold score by ranking length, with one line per method."""
     drawing = Figure(figsize=(7, 3.6), layout="constrained")
     axes = drawing.subplots()
     for paint, name in zip(SERIES, METHODS, strict=False):

@@ -1,7 +1,8 @@
 """Where should preference pairs come from? Statistical rejection sampling, RSO (arXiv:2309.06657).
 
-1. Do accepted adverts follow the best policy for the reward model, as the paper says? With all adverts listed, this can be measured.
-2. DPO on pairs of others, on pairs of the writer that a reward model ranks, and on accepted adverts of the writer that it ranks.
+1. Do accepted adverts follow the reward model's optimal policy, as the paper claims? All adverts can be enumerated, so
+   this can be measured.
+2. DPO on off-policy pairs, on the writer's pairs ranked by a reward model, and on accepted adverts ranked by it.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from preftune.models.policy import LanguageModel
 
 PROMPTS, CANDIDATES, ACCEPTED = 160, 64, 8
 TEMPERATURE = 0.5
-"""Of the acceptance, in standard deviations of the reward model's scores."""
+"""Acceptance temperature, in standard deviations of the reward model's scores."""
 BETAS, STEPS, LR = (0.1, 0.5, 2.0), 20, 1.2e-2
 AT = (1.0, 2.0)
 """Nats at which the arms are compared."""
@@ -45,7 +46,7 @@ ARMS = {"direct": "pairs of others", "sampled": "pairs of the writer", "accepted
 def accepted(
     scores: Floats, written: Sequence[TokenizedRecord], temperature: float, random: np.random.Generator
 ) -> list[list[int]]:
-    """For each record the numbers of the adverts that rejection sampling accepts."""
+    """Return the indices of the adverts that rejection sampling accepts, for each record."""
     found = []
     for one in written:
         adverts = [advert_of(ids) for ids in one.responses]
@@ -56,7 +57,7 @@ def accepted(
 
 
 def paired(adverts: Sequence[Sequence[int]], scores: Floats, random: np.random.Generator) -> list[TokenizedRecord]:
-    """Random pairs of the adverts of each record, ranked by these scores."""
+    """Return random pairs of the adverts of each record, ranked by these scores."""
     return [
         record([row[better], row[worse]], [1.0, 0.0])
         for row in adverts
@@ -65,7 +66,7 @@ def paired(adverts: Sequence[Sequence[int]], scores: Floats, random: np.random.G
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """KL and gold score of every policy, and the mean score of accepted adverts beside that of the best policy."""
+    """Measure every policy's KL and gold score, and the mean score of accepted adverts and of the optimal policy."""
     first, random = log_probabilities(start), np.random.default_rng(seed)
     anything: Floats = np.full(len(ADVERTS), -np.log(len(ADVERTS)))
     others = drawn(anything, PROMPTS * ACCEPTED // 2, 2, random)
@@ -99,7 +100,7 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def lead(results: Results, better: str, worse: str, kl: float) -> list[float]:
-    """For each seed by how much an arm's gold score is higher than another's at this KL."""
+    """Return one arm's lead in gold score over another at this KL, for each seed."""
 
     def points(one, arm):
         return [one["start"], *one["arms"][arm]]
@@ -108,7 +109,7 @@ def lead(results: Results, better: str, worse: str, kl: float) -> list[float]:
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
     return {
         "the mean score of accepted adverts is that of the best policy, within 0.1 standard deviations": all(
             abs(found - exact) < 0.1 for found, exact in (one["law"] for one in results)
@@ -129,7 +130,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
     rows = []
     for name, words in ARMS.items():
         reached = [said([best_at([one["start"], *one["arms"][name]], kl) for one in results]) for kl in AT]
@@ -152,7 +153,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """A point for each policy."""
+    """Plot a point for each policy."""
     drawing = Figure(figsize=(6.5, 3.6), layout="constrained")
     axes = drawing.subplots()
     for paint, (name, words) in zip(SERIES, ARMS.items(), strict=False):

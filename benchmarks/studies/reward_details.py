@@ -1,7 +1,8 @@
-"""Details of reward models: size, data, all pairs of a ranking at once, and margins (arXiv:2203.02155, arXiv:2307.09288).
+"""Reward model ablations: size, data, batching all pairs of a ranking, and margins (arXiv:2203.02155,
+arXiv:2307.09288).
 
-Simulated people compare two adverts and are surer where the gold scores differ more. Accuracy is the share of their choices between new
-adverts that a model predicts, so nothing reaches 100%.
+Simulated annotators compare two adverts, and are more reliable when the gold scores differ more. Accuracy is the share
+of their choices between new adverts that a model predicts, so no model reaches 100%.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from preftune.evaluation.reports.charts import INK, SERIES
 from preftune.models.policy import LanguageModel
 
 SURE = 4.0
-"""Two adverts whose gold scores differ by d are chosen rightly with probability 1 / (1 + exp(-SURE d))."""
+"""The better of two adverts whose gold scores differ by d is chosen with probability 1 / (1 + exp(-SURE d))."""
 WIDTHS, PAIRS = (8, 32), (50, 200, 800)
 RANKED, EACH = 80, 6
 """Records of six adverts, for learning all pairs of a record at once or as single records."""
@@ -31,7 +32,7 @@ STRENGTHS = {"negligibly better": (0.0, 0.25), "better": (0.25, 0.6), "much bett
 
 
 def labelled(records: list[TokenizedRecord], random: np.random.Generator) -> list[TokenizedRecord]:
-    """The records with choices of simulated people for each pair, and how strong the preference was: 0, 1 or 2."""
+    """Add simulated annotators' choices for each pair, with a preference strength of 0, 1 or 2."""
     found = []
     for one in records:
         gap = one.scores[:, None] - one.scores
@@ -43,12 +44,12 @@ def labelled(records: list[TokenizedRecord], random: np.random.Generator) -> lis
 
 
 def as_pairs(records: list[TokenizedRecord]) -> list[TokenizedRecord]:
-    """Each pair of a record as a record of its own."""
+    """Split the records into one record per pair."""
     return [one.keep([a, b]) for one in records for a in range(len(one.responses)) for b in range(a)]
 
 
 def predicted(scores: Floats, records: list[TokenizedRecord]) -> float:
-    """The share of the choices in these records that the scores predict."""
+    """Return the share of the choices in these records that the scores predict."""
     right = []
     for one in records:
         mine = scores[[advert_of(ids) for ids in one.responses]]
@@ -57,7 +58,7 @@ def predicted(scores: Floats, records: list[TokenizedRecord]) -> float:
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """The accuracy of every reward model."""
+    """Return the accuracy of every reward model."""
     first, random = log_probabilities(start), np.random.default_rng(seed)
     pairs, new = (labelled(drawn(first, count, 2, random), random) for count in (max(PAIRS), 4000))
 
@@ -90,12 +91,12 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def overfits(results: Results, how: str) -> list[float]:
-    """By how much the accuracy after one epoch is higher on the adverts that the model learned from than on new ones."""
+    """Return the gap between training and held-out accuracy after one epoch."""
     return [one["epoch"][how][0] - one["epoch"][how][1] for one in results]
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
 
     def sizes(width, at):
         return [one["sizes"][str(width)][at] for one in results]
@@ -122,7 +123,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
 
     def percent(values):
         return said([100 * one for one in values], 1)
@@ -158,7 +159,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """Accuracy by data and size, and by strength."""
+    """Plot accuracy by data and model size, and by preference strength."""
     drawing = Figure(figsize=(9, 3.2), layout="constrained")
     data, strength = drawing.subplots(1, 2)
     for paint, width in zip(SERIES, WIDTHS, strict=False):

@@ -1,7 +1,8 @@
-"""Rounds of rejection sampling, as in RAFT (arXiv:2304.06767) and Llama 2 (arXiv:2307.09288).
+"""Iterated rejection sampling, as in RAFT (arXiv:2304.06767) and Llama 2 (arXiv:2307.09288).
 
-In each round the policy writes 160 times K adverts, a reward model scores them, and SFT learns the best of each K. The arms differ in K, in
-whether earlier rounds are learned again, and in whether the reward model learns from the new policy's adverts.
+In each round the policy samples 160 times K adverts, a reward model scores them, and SFT trains on the best of each K.
+The arms differ in K, in whether earlier rounds are replayed, and in whether the reward model is retrained on the new
+policy's adverts.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ ARMS = {
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """For each arm the figures of the policy before the first and after every round."""
+    """Measure each arm's policy before the first round and after every round."""
     first, random = log_probabilities(start), np.random.default_rng(seed)
     ranked = drawn(first, RANKED, 4, random)
     scores = judged(start, ranked, seed)
@@ -52,14 +53,14 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def judged(start: LanguageModel, ranked: Sequence[TokenizedRecord], seed: int) -> Floats:
-    """The scores of a reward model that learned from these rankings."""
+    """Return the scores of a reward model that learned from these rankings."""
     return rewards(train("reward", start, ranked, steps=30, lr=LR, seed=seed))
 
 
 def run(
     start: LanguageModel, seed: int, arm: Arm, ranked: list[TokenizedRecord], scores: Floats
 ) -> list[dict[str, float]]:
-    """The rounds of one arm."""
+    """Run the rounds of one arm."""
     first, policy, random = log_probabilities(start), start, np.random.default_rng(seed)
     now, learned, shown = first, list[TokenizedRecord](), [figures(first, first)]
     for number in range(1, ROUNDS + 1):
@@ -77,12 +78,12 @@ def run(
 
 
 def column(results: Results, arm: str, number: int, key: str = "gold") -> list[float]:
-    """A figure after this round, for each seed."""
+    """Return a metric after this round, for each seed."""
     return [one[arm][number][key] for one in results]
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
     gold_rises = all(above(column(results, arm, n + 1), column(results, arm, n)) for arm in ARMS for n in range(3))
     entropy_falls = all((np.diff([one["entropy"] for one in seed[arm]]) < 0).all() for seed in results for arm in ARMS)
 
@@ -101,7 +102,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
     rows = [["before", said(column(results, "few", 0)), "", said(column(results, "few", 0, "entropy"), 1), "0"]]
     for name, arm in ARMS.items():
         cells = (column(results, name, 1), column(results, name, ROUNDS))
@@ -116,7 +117,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """Gold score and entropy by round."""
+    """Plot the gold score and entropy by round."""
     drawing = Figure(figsize=(9, 3.4), layout="constrained")
     panels = drawing.subplots(1, 2)
     for axes, key, title in zip(

@@ -1,7 +1,7 @@
-"""What is it worth to screen annotators with test items? InstructGPT (arXiv:2203.02155, appendix B.1).
+"""How much does screening annotators with test items help? InstructGPT (arXiv:2203.02155, appendix B.1).
 
-Twelve simulated people judge pairs of adverts, and some of them are careless. With screening, only those judge who agree with a researcher
-on Preftune's test items. Reward models learn from equally many judgements of both.
+Twelve simulated annotators label pairs of adverts, and some of them are careless. With screening, only those who agree
+with a researcher on Preftune's test items annotate. Reward models train on equally many annotations in both cases.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from preftune.feedback.person_tasks import PASS, QUIZ, agreement
 from preftune.models.policy import LanguageModel
 
 TEAM, CARELESS = 12, (0, 3, 6, 9)
-"""People of a team, and how many of them are careless. These guess at half of the pairs or more; the others at none."""
+"""Team size, and numbers of careless annotators. These guess on at least half of the pairs; the others never guess."""
 TEAMS = 3
 """Teams of each kind and seed."""
 JUDGEMENTS, STEPS, LR = 400, 30, 6e-3
 ARMS = {"everybody": "everybody", "screened": "those who passed", "twice": f"everybody, {2 * JUDGEMENTS} judgements"}
 GUESSES = (0.0, 0.25, 0.5, 0.75, 1.0)
 TESTED = 400
-"""People who are tested for each share of guesses."""
+"""Number of annotators tested at each guessing rate."""
 CLEAR = STRENGTHS["much better"][0]
 ITEMS = {"clear": CLEAR, "any": 0.0}
-"""Kinds of test items, and by how much the gold scores of a pair differ at least."""
+"""Kinds of test items, with the minimum difference in gold score within a pair."""
 
 
 def judged(pairs: Sequence[TokenizedRecord], guesses: Sequence[float], seed: int) -> list[TokenizedRecord]:
-    """The pairs as people judge them who take turns, and who guess at these shares of the pairs."""
+    """Label the pairs with annotators who take turns and guess at the given rates."""
     luck, found = np.random.default_rng(seed).random(len(pairs)), []
     for at, one in enumerate(pairs):
         guess = guesses[at % len(guesses)]
@@ -48,7 +48,7 @@ def judged(pairs: Sequence[TokenizedRecord], guesses: Sequence[float], seed: int
 
 
 def agreed(items: Sequence[TokenizedRecord], guess: float, seed: int) -> float:
-    """How far somebody agrees with the researcher, who knows the gold scores, on these test items."""
+    """Return an annotator's agreement on the test items with the researcher, who knows the gold scores."""
 
     def said_by(one):
         return {"winner": int(one.preference[1, 0])}
@@ -66,7 +66,7 @@ def agreed(items: Sequence[TokenizedRecord], guess: float, seed: int) -> float:
 def team(
     start: LanguageModel, careless: int, pairs: Sequence[TokenizedRecord], items: Sequence[TokenizedRecord], seed: int
 ) -> dict[str, Any]:
-    """One team: how much it says wrongly of the test items, who passed, and the scores of each reward model."""
+    """Simulate one team: its error rate on the test items, who passed, and each reward model's scores."""
     random = np.random.default_rng(seed)
     guesses = [*[0.0] * (TEAM - careless), *random.uniform(0.5, 1, careless)]
     agreements = [agreed(items, guess, seed + person) for person, guess in enumerate(guesses)]
@@ -89,7 +89,7 @@ def team(
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """The accuracy of every reward model, and who passes with which test items."""
+    """Return the accuracy of every reward model, and who passes with which test items."""
     first, random = log_probabilities(start), np.random.default_rng(seed)
     new = drawn(first, 4000, 2, random)
     gaps = np.array([abs(one.scores[0] - one.scores[1]) for one in new])
@@ -116,12 +116,12 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def column(results: Results, careless: int, key: str) -> list[float]:
-    """A figure for teams with so many careless people: the mean for each seed."""
+    """Return a metric's mean over teams with `careless` careless annotators, for each seed."""
     return [float(np.mean([one[key] for one in seed["teams"] if one["careless"] == careless])) for seed in results]
 
 
 def gain(results: Results, careless: int, arm: str = "everybody") -> list[float]:
-    """By how many points screening makes the reward model more accurate than an arm, for each seed."""
+    """Return the reward model's accuracy gain from screening over an arm, in points, for each seed."""
     return [
         100 * (a - b)
         for a, b in zip(column(results, careless, "screened"), column(results, careless, arm), strict=True)
@@ -129,12 +129,12 @@ def gain(results: Results, careless: int, arm: str = "everybody") -> list[float]
 
 
 def passes(results: Results, kind: str, guess: float) -> float:
-    """The share of people who pass with these test items, and guess at this share of them."""
+    """Return the pass rate on these test items for annotators with this guessing rate."""
     return float(np.mean([one["passing"][kind][GUESSES.index(guess)] for one in results]))
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
     half = TEAM // 2
     return {
         f"with {half} careless people of {TEAM}, the reward model is more accurate after screening": above(
@@ -150,7 +150,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
 
     def percent(careless, key):
         return said([100 * one for one in column(results, careless, key)], 1)
@@ -183,7 +183,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """Accuracy by wrong answers, and who passes."""
+    """Plot accuracy by wrong answers, and the pass rates."""
     drawing = Figure(figsize=(9, 3.4), layout="constrained")
     accuracy, passing = drawing.subplots(1, 2, width_ratios=(3, 2))
     wrong = [np.mean(column(results, careless, "wrong")) for careless in CARELESS]

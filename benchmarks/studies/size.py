@@ -28,7 +28,7 @@ ARMS = {"small": "small, aligned", "best": "large, imitates the best adverts", "
 
 
 def wins(policy: Floats, other: Floats) -> float:
-    """How often an advert of a policy has a higher gold score than one of the other; a tie counts half."""
+    """Return how often an advert of a policy has a higher gold score than one of the other; a tie counts half."""
     scores, at = np.unique(gold(), return_inverse=True)
     mine, theirs = (np.bincount(at, np.exp(each), len(scores)) for each in (policy, other))
     return float(mine @ (theirs.cumsum() - theirs / 2))
@@ -37,13 +37,15 @@ def wins(policy: Floats, other: Floats) -> float:
 def aligned(
     start: LanguageModel, large: LanguageModel, count: int, random: np.random.Generator, seed: int
 ) -> LanguageModel:
-    """The model after PPO with a reward model that learned from rankings of its adverts, and is large as in the paper."""
+    """Train the model with PPO against a reward model of rankings of its adverts. That model is large, as in
+    the paper.
+    """
     judge = train("reward", large, drawn(log_probabilities(start), count, 4, random), steps=30, lr=LR, seed=seed)
     return reinforce("ppo", start, rewards(judge), steps=STEPS, lr=LR, kl=KL, seed=seed)[0]
 
 
 def measure(large: LanguageModel, seed: int) -> dict[str, Any]:
-    """Gold score of each model, how often it win rate against large, SFT only, and how well both imitate."""
+    """Measure each model's gold score and win rate against the large SFT model, and how well both sizes imitate."""
     random = np.random.default_rng(seed)
     small = train("sft", untrained(WIDTH), by_people(random, 8000), steps=160, lr=1e-2, per_step=100, seed=seed)
     imitators = {"small": log_probabilities(small), "large": log_probabilities(large)}
@@ -72,12 +74,12 @@ def measure(large: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def column(results: Results, arm: str, at: int = -1, key: str = "gold") -> list[float]:
-    """A figure of an arm, by default with the most rankings, for each seed."""
+    """Return an arm's metric for each seed, by default with the most rankings."""
     return [one["arms"][arm][at][key] for one in results]
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
 
     def loss(name):
         return [one["imitators"][name]["loss"] for one in results]
@@ -93,7 +95,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
     weights = results[0]["weights"]
     rows = []
     for name in ("small", "large"):
@@ -117,7 +119,7 @@ def text(results: Results) -> list[str]:
 
 
 def figure(results: Results) -> Figure:
-    """Gold score by number of rankings."""
+    """Plot the gold score by number of rankings."""
     drawing = Figure(figsize=(7, 3.4), layout="constrained")
     axes = drawing.subplots()
     for paint, (name, words) in zip(SERIES, ARMS.items(), strict=False):

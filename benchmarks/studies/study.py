@@ -1,4 +1,4 @@
-"""What a study is, how its seeds are run and kept, and how its page is written."""
+"""The `Study` class, which runs and caches a study's seeds and writes its page."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from preftune.models.policy import LanguageModel
 from preftune.runs.durable import replace_file
 
 Results = Sequence[Mapping[str, Any]]
-"""What `measure` found, for each seed."""
+"""The result of `measure` for each seed."""
 
 
 @dataclass(frozen=True)
@@ -33,14 +33,14 @@ class Study:
     measure: Callable[[LanguageModel, int], dict[str, Any]]
     """Train and measure, from the writer and a seed."""
     criterion: Callable[[Results], dict[str, bool]]
-    """The success criteria and whether each is met. Commit them before the run, and report later changes on the page."""
+    """The success criteria and whether each is met. Commit them before the run, and report changes on the page."""
     text: Callable[[Results], Sequence[str]]
     """The paragraphs of the page."""
     figure: Callable[[Results], Figure]
     seeds: Sequence[int] = (1, 2, 3, 4, 5)
 
     def seed(self, runs: Path, seed: int) -> dict[str, Any]:
-        """The results of one seed, which are kept."""
+        """Run one seed, or load its cached results."""
         folder = runs / "studies"
         file = folder / self.page / f"seed-{seed}.json"
         if not file.exists():
@@ -52,7 +52,7 @@ class Study:
         return dict(json.loads(file.read_text()))
 
     def write(self, results: Results, docs: Path) -> Path:
-        """Fill the part of the page between its markers, and write the figure."""
+        """Fill the page between its markers, and write the figure."""
         with mpl.rc_context(STYLE):
             replace_file(docs / f"{self.page}.svg", svg(self.figure(results)).encode())
         parts = "\n".join(
@@ -68,7 +68,7 @@ class Study:
 
 
 def said(values: Sequence[float], digits: int = 2) -> str:
-    """The mean over seeds with its interval.
+    """Format the mean over seeds with its interval.
 
     >>> said([0.1, 0.2, 0.3])
     '0.20 (-0.05 to 0.45)'
@@ -78,10 +78,10 @@ def said(values: Sequence[float], digits: int = 2) -> str:
 
 
 def above(better: Sequence[float], worse: Sequence[float] | float = 0.0) -> bool:
-    """Whether the difference, seed by seed, is above 0 with its whole interval."""
+    """Return whether the whole interval of the per-seed difference is above 0."""
     return interval((np.asarray(better) - worse).tolist())[1] > 0
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """A Markdown table."""
+    """Format a Markdown table."""
     return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---"] * len(head), *rows))

@@ -1,11 +1,12 @@
-"""The task that the studies share: adverts of at most four words, so few that every expectation is exact.
+"""The task that the studies share: adverts of at most four words, few enough that every expectation is exact.
 
-An advert can name a colour, a fabric and a fit, and customers like some more than others. A perfect one names the best of each, once. The
-gold score is the sum of what customers give for the three, less a third for each repeated kind and each empty word. People who write
-adverts do not know what customers like; they forget things and repeat themselves. A small language model learns to write as they do.
+An advert can name a colour, a fabric and a fit, and customers like some more than others. A perfect advert names the
+best of each, once. The gold score is the sum of the customers' values for the three, minus a third for each repeated
+kind and each empty word. The simulated demonstrators do not know what customers like, omit things and repeat
+themselves. A small language model learns to imitate them.
 
-There are 11,111 adverts, so the probability of each can be listed. Gold score, KL and whatever else a study says of a policy are sums over
-this list; only training data and weights are random.
+There are 11,111 adverts, so their probabilities can be enumerated. The gold score, KL and all other metrics of a policy
+are sums over this list. Only the training data and the weights are random.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ KINDS = (("blue", "green", "grey"), ("silk", "wool", "linen"), ("wide", "long", 
 VALUES = (1.0, 0.5, 0.0)
 """How much customers like the three words of a kind."""
 WORDS = (*itertools.chain(*KINDS), "nice")
-"""What adverts can say; `nice` says nothing."""
+"""The vocabulary of the adverts. `nice` carries no information."""
 LONGEST = 4
-"""Words of an advert at most; a shorter one ends with the end token."""
+"""Maximum number of words in an advert. A shorter one ends with the end token."""
 ADVERTS: tuple[Words, ...] = tuple(
     words for length in range(LONGEST + 1) for words in itertools.product(range(len(WORDS)), repeat=length)
 )
@@ -41,15 +42,16 @@ END, ASSISTANT, FIRST = 1, 3, len(arithmetic.SPECIAL)
 
 @functools.cache
 def numbers() -> dict[Words, int]:
-    """The number of each advert."""
+    """Map each advert to its index."""
     return {words: at for at, words in enumerate(ADVERTS)}
 
 
 @functools.cache
 def gold() -> Floats:
-    """[11111] the gold score of every advert.
+    """Return [11111]: the gold score of every advert.
 
-    >>> [round(float(gold()[numbers()[words]]), 2) for words in [(0, 3, 6), (6, 3, 0), (0, 4), (0, 1, 6), (0, 3, 6, 9), ()]]
+    >>> adverts = [(0, 3, 6), (6, 3, 0), (0, 4), (0, 1, 6), (0, 3, 6, 9), ()]
+    >>> [round(float(gold()[numbers()[words]]), 2) for words in adverts]
     [1.0, 1.0, 0.5, 0.33, 0.67, 0.0]
     """
     scores = np.zeros(len(ADVERTS))
@@ -64,25 +66,25 @@ def gold() -> Floats:
 
 @functools.cache
 def lengths() -> Floats:
-    """[11111] words of every advert."""
+    """Return [11111]: the word count of every advert."""
     return np.array([len(words) for words in ADVERTS], dtype=float)
 
 
-# --- records -----------------------------------------------------------------------------------------------------------------
+# --- records ----------------------------------------------------------------------------------------------------------
 
 
 def advert_ids(advert: int) -> NDArray[np.int64]:
-    """The tokens of an advert: its words, and the end token if there is room."""
+    """Return the tokens of an advert: its words, and the end token if there is room."""
     return np.array([*(FIRST + word for word in ADVERTS[advert]), END][:LONGEST])
 
 
 def advert_of(ids: Iterable[int]) -> int:
-    """The number of the advert that these tokens are."""
+    """Return the index of the advert with these tokens."""
     return numbers()[tuple(int(token) - FIRST for token in ids if token >= FIRST)]
 
 
 def record(adverts: Sequence[int] | NDArray[np.int64], scores: Sequence[float] | Floats) -> TokenizedRecord:
-    """Several adverts; the one with the higher score is preferred."""
+    """Build a record of several adverts, in which a higher score is preferred."""
     scores = np.asarray(scores, dtype=float)
     preference = (scores[:, None] > scores).astype(float)
     responses = tuple(advert_ids(int(one)) for one in adverts)
@@ -92,7 +94,7 @@ def record(adverts: Sequence[int] | NDArray[np.int64], scores: Sequence[float] |
 
 
 def by_people(random: np.random.Generator, count: int) -> list[TokenizedRecord]:
-    """Simulated demonstrations: they forget 30%, repeat a kind or add `nice` now and then, and take any word of a kind."""
+    """Simulate demonstrations that omit 30%, sometimes repeat a kind or add `nice`, and pick any word of a kind."""
     records = []
     for _ in range(count):
         words: list[int] = []
@@ -113,26 +115,26 @@ def by_people(random: np.random.Generator, count: int) -> list[TokenizedRecord]:
 def drawn(
     policy: Floats, count: int, each: int, random: np.random.Generator, scores: Floats | None = None
 ) -> list[TokenizedRecord]:
-    """So many records with adverts of a policy, given as log-probabilities, and their scores, by default the gold ones."""
+    """Sample records of adverts from a policy, given as log-probabilities. Scores default to the gold scores."""
     scores, cumulative = gold() if scores is None else scores, np.exp(policy).cumsum()
     return [
         record(row, scores[row]) for row in np.searchsorted(cumulative, random.random((count, each)) * cumulative[-1])
     ]
 
 
-# --- exact figures -----------------------------------------------------------------------------------------------------------
+# --- exact metrics ----------------------------------------------------------------------------------------------------
 
 
 @functools.cache
 def _beginnings() -> torch.Tensor:
-    """The start with every three words."""
+    """Return the start token followed by every three-word prefix."""
     rows = itertools.product(range(len(WORDS)), repeat=LONGEST - 1)
     return torch.tensor([[ASSISTANT, *(FIRST + word for word in words)] for words in rows])
 
 
 @torch.no_grad()
 def log_probabilities(model: LanguageModel) -> Floats:
-    """[11111] the log-probability of every advert."""
+    """Return [11111]: the log-probability of every advert."""
     count = len(WORDS)
     logits = model.hf(input_ids=_beginnings()).logits[..., : FIRST + count].double()
     following = logits.log_softmax(-1).view(*(count,) * (LONGEST - 1), LONGEST, -1)
@@ -148,7 +150,7 @@ def log_probabilities(model: LanguageModel) -> Floats:
 
 @torch.no_grad()
 def rewards(model: RewardModel) -> Floats:
-    """[11111] a reward model's score of every advert."""
+    """Return [11111]: a reward model's score of every advert."""
     adverts = [[ASSISTANT, *advert_ids(one)] for one in range(len(ADVERTS))]
     last = torch.tensor([len(ids) - 1 for ids in adverts])
     rows = torch.tensor([ids + [END] * (LONGEST + 1 - len(ids)) for ids in adverts])
@@ -158,18 +160,20 @@ def rewards(model: RewardModel) -> Floats:
 
 
 def tilted(start: Floats, scores: Floats, kl: float) -> Floats:
-    """Log-probabilities of start * exp(scores / kl) / Z: the policy with the highest mean score less `kl` times its KL from the start."""
+    """Return log(start * exp(scores / kl) / Z): the policy that maximises mean score minus `kl` times KL from
+    `start`.
+    """
     raised = start + scores / kl
     raised = raised - raised.max()
     return raised - np.log(np.exp(raised).sum())
 
 
 def mean(policy: Floats, values: Floats) -> float:
-    """The expected value of an advert under a policy, which is given as log-probabilities."""
+    """Return the expected value of an advert under a policy, which is given as log-probabilities."""
     return float(np.exp(policy) @ values)
 
 
 def figures(policy: Floats, start: Floats) -> dict[str, float]:
-    """Gold score, KL from the start in nats, entropy and words of a policy, all exact."""
+    """Compute a policy's exact gold score, KL from `start` in nats, entropy and word count."""
     values = {"gold": gold(), "kl": policy - start, "entropy": -policy, "words": lengths()}
     return {name: mean(policy, each) for name, each in values.items()}

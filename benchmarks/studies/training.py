@@ -1,4 +1,4 @@
-"""Preftune's learners and methods on the task of the studies, without files between them: a run takes about a second."""
+"""Runs Preftune's learners and methods on the studies' task in memory. A run takes about a second."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ from recipes import arithmetic
 
 WORLD = Processes(torch.device("cpu"))
 BUDGET = 1_000_000
-"""Tokens at once: every step is one forward pass."""
+"""Micro-batch size in tokens, large enough that every step is one forward pass."""
 
 
 def untrained(width: int = 32) -> LanguageModel:
-    """A small Llama with random weights."""
+    """Return a small Llama with random weights."""
     return LanguageModel(arithmetic.model(0, width, 1, tokens=len(WORDS), positions=16).eval())
 
 
 def writer(folder: Path, width: int = 32) -> LanguageModel:
-    """The SFT model of the simulated demonstrations: the start of all studies and seeds, trained once."""
+    """Return the SFT model of the simulated demonstrations. It is trained once, and all studies start from it."""
     file, model = folder / f"writer-{width}.safetensors", untrained(width)
     if file.exists():
         load_model(model, file)
@@ -61,7 +61,7 @@ def train(
     seed: int = 0,
     **settings: Any,
 ) -> Any:
-    """A copy of the model, trained with a method and its settings: a policy or a reward model. `start` is the reference too."""
+    """Train a copy of `start` as a policy or reward model with an offline method. `start` is also the reference."""
     method = METHODS[name]
     options, loss = method.options(**settings), method.loss
     assert loss is not None
@@ -109,9 +109,10 @@ def reinforce(
     look: Callable[[int, Floats], None] = lambda step, policy: None,
     **settings: Any,
 ) -> tuple[LanguageModel, list[dict[str, float]]]:
-    """A copy of the model, trained with an online method on its own adverts, and the metrics of each rollout, as in `metrics.jsonl`.
+    """Train a copy of the model with an online method. Return it with each rollout's metrics, as in `metrics.jsonl`.
 
-    `scores` has what the judge says of every advert. Each rollout makes one step; `look` gets the policy's log-probabilities before it.
+    `scores` holds the judge's score for every advert. Each rollout makes one step, and `look` receives the policy's
+    log-probabilities before it.
     """
     method = METHODS[name]
     options: Any = method.options(**settings)
