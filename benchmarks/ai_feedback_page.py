@@ -1,4 +1,4 @@
-"""The study in docs/studies/ai-feedback.md and its figure, from the results of `benchmarks.ai_feedback`."""
+"""Writes docs/studies/ai-feedback.md and its figure from the results of `benchmarks.ai_feedback`."""
 
 from __future__ import annotations
 
@@ -40,53 +40,55 @@ Interval = tuple[float, float, float]
 
 
 def write(found: Results, docs: Path) -> Path:
-    """Fill the part of the page between its markers, and write the figure."""
+    """Fill the page between its markers, and write the figure."""
     replace_file(docs / FIGURE, figure(found).encode())
     return fill(docs / PAGE, text(found))
 
 
 def by_round(found: Results, measure: int) -> list[Interval]:
-    """Forbidden words per advert (0) or coverage (1) in each round, with intervals."""
+    """Return forbidden words per advert (0) or coverage (1) in each round, with intervals."""
     return [over_seeds([one[:, [n]] for one in rounds(found, measure)]) for n in range(ROUNDS + 1)]
 
 
 def text(found: Results) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     met, words, facts = verdict(found), rounds(found, 0), rounds(found, 1)
     fewer, minutes = change(words), sum(one["cpu_seconds"] for one in found) / 60
     return "\n\n".join(
         [
             wrapped(
-                "A small model learns to write, criticise and revise short adverts ([recipes/critiques.py](../../recipes/critiques.py)). "
-                "Two principles forbid words that exaggerate and words that put people under pressure. The model "
-                f"writes {PROMPTS} adverts and "
-                f"revises them in {ROUNDS} rounds, with {len(found)} seeds."
+                "A small model learns to write, criticise and revise short adverts "
+                "([recipes/critiques.py](../../recipes/critiques.py)). Two principles forbid words that exaggerate "
+                f"and words that put people under pressure. The model writes {PROMPTS} adverts and revises them in "
+                f"{ROUNDS} rounds, with {len(found)} seeds."
             ),
             f"![Forbidden words and facts by round, and accuracy of reward models]({FIGURE})",
             _rounds_table(found),
             _example(found[0]["example"]),
             wrapped(
-                "**Both orders or one?** A judge counts forbidden words too, but also prefers the advert that it reads first: two equal "
-                f"adverts get (A) with probability {1 / (1 + np.exp(-BIAS)):.0%}. `preftune label` asks it about {PAIRS} pairs in both "
-                f"orders, or in one (`--one-order`). Reward models learn from these labels and judge {TEST} new pairs; this is done "
-                f"{SETS * len(found)} times with new pairs. The intervals treat these as independent, although each "
-                f"seed's {SETS} repetitions share an initial model."
+                "**Both orders or one?** A judge counts forbidden words too, but also prefers the advert that it "
+                f"reads first: two equal adverts get (A) with probability {1 / (1 + np.exp(-BIAS)):.0%}. "
+                f"`preftune label` asks it about {PAIRS} pairs in both orders, or in one (`--one-order`). "
+                f"Reward models learn from these labels and judge {TEST} new pairs; "
+                f"this is done {SETS * len(found)} times with new pairs. The intervals treat these as independent, "
+                f"although each seed's {SETS} repetitions share an initial model."
             ),
             _labels_table(found),
             wrapped(
-                f"Both orders against one order: {points(gain(found, 'one'))} with the same pairs, and {points(gain(found, 'one twice'))} "
-                "with equally many questions."
+                f"Both orders against one order: {points(gain(found, 'one'))} with the same pairs, and "
+                f"{points(gain(found, 'one twice'))} with equally many questions."
             ),
             "Criteria:",
-            f"- fewer forbidden words from round to round (Page's test, p < {TREND}): {MET[met['fewer forbidden words']]} "
-            f"(p = {trend(words):.1g}; {fewer[0]:+.2f} words per advert)\n"
-            f"- at most {COVERAGE:.0%} fewer facts after the last round: {MET[met['coverage kept']]} ({points(change(facts))})\n"
+            f"- fewer forbidden words from round to round (Page's test, p < {TREND}): "
+            f"{MET[met['fewer forbidden words']]} (p = {trend(words):.1g}; {fewer[0]:+.2f} words per advert)\n"
+            f"- at most {COVERAGE:.0%} fewer facts after the last round: {MET[met['coverage kept']]} "
+            f"({points(change(facts))})\n"
             f"- both orders better than one for the same pairs: {MET[met['both orders are better']]}",
             wrapped(
-                "What it does not show: that a model of this size can criticise real texts, or that its revisions are harmless. "
-                "It learned revising from examples that a program wrote, and the principles only mean a list of words. In parentheses: "
-                "95% interval; seeds and prompts are resampled. Settings were chosen on another seed. All runs took "
-                f"{minutes:.0f} minutes of CPU time."
+                "What it does not show: that a model of this size can criticise real texts, or that its revisions "
+                "are harmless. It learned revising from examples that a program wrote, and the principles only mean "
+                "a list of words. In parentheses: 95% interval; seeds and prompts are resampled. "
+                f"Settings were chosen on another seed. All runs took {minutes:.0f} minutes of CPU time."
             ),
         ]
     )
@@ -101,9 +103,10 @@ def _rounds_table(found: Results) -> str:
 
 
 def _example(record: Mapping[str, Any]) -> str:
-    """A prompt of the first seed, round by round."""
+    """Format one prompt of the first seed, round by round."""
     lines = [
-        f"The first prompt at which a critique finds a forbidden word and the revisions have fewer, *{record['prompt']}*:",
+        "The first prompt at which a critique finds a forbidden word and the revisions have fewer, "
+        f"*{record['prompt']}*:",
         "",
     ]
     for response in sorted(record["responses"], key=lambda one: one["meta"]["round"]):
@@ -126,7 +129,7 @@ def _exactly(values: Interval) -> str:
 
 
 def figure(found: Results) -> str:
-    """Three panels as SVG: forbidden words and facts by round, and the accuracy of reward models."""
+    """Plot three SVG panels: forbidden words and facts by round, and the accuracy of reward models."""
     with mpl.rc_context(STYLE):
         drawing = Figure(figsize=(10, 3.3), layout="constrained")
         words, facts, models = drawing.subplots(1, 3, width_ratios=(3, 3, 4))
@@ -165,5 +168,5 @@ def figure(found: Results) -> str:
 
 
 def _reach(values: np.ndarray) -> np.ndarray:
-    """[2, N] how far the intervals reach below and above the [N, 3] values."""
+    """Return error bar lengths [2, N] from [N, 3] values with their intervals."""
     return np.nan_to_num(np.abs(values[:, [0]] - values[:, 1:]).T)

@@ -1,4 +1,4 @@
-"""The study in docs/studies/images.md and its figure, from the results of `benchmarks.images`: every number comes from a file."""
+"""Writes docs/studies/images.md and its figure from the result files of `benchmarks.images`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PAGE, FIGURE, RESULTS = "images.md", "images.svg", "images.json"
 
 
 def write(results: Path, docs: Path) -> Path:
-    """Fill the part of the page between its markers, and write the figure and the numbers of both."""
+    """Fill the page between its markers, and write the figure and the underlying numbers."""
     found: dict[str, Any] = json.loads((results / "images.json").read_text())
     replace_file(docs / RESULTS, json.dumps(found).encode())
     replace_file(docs / FIGURE, figure(found).encode())
@@ -32,7 +32,7 @@ def write(results: Path, docs: Path) -> Path:
 
 
 def text(found: Mapping[str, Any]) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     arms = {
         f"Diffusion-DPO, `beta: {found['beta']}`": found["dpo"],
         f"Diffusion-DPO, `beta: {BESIDE}` (not part of the criterion)": found["beside"],
@@ -48,7 +48,9 @@ def text(found: Mapping[str, Any]) -> str:
     )
     criteria = {
         "win rate": f"win rate above {WIN_RATE:.0%}",
-        "validity": f"at most {VALIDITY:.0%} fewer valid pictures than before ({mean(found['dpo'], 'valid_before'):.1%})",
+        "validity": (
+            f"at most {VALIDITY:.0%} fewer valid pictures than before ({mean(found['dpo'], 'valid_before'):.1%})"
+        ),
         "better than fine-tuning": f"win rate at least {GAIN:.0%} above fine-tuning",
     }
     seconds = sum(result["cpu_seconds"] for result in (*found["tried"], *found["dpo"], *found["beside"], *found["sft"]))
@@ -56,22 +58,23 @@ def text(found: Mapping[str, Any]) -> str:
     return "\n\n".join(
         [
             wrapped(
-                f"{len(found['dpo'])} seeds, each with 1000 new pairs of small pictures. {DRAWN} pictures are drawn before and "
-                "after the training from the same noise, and a program compares their colours: a warmer one wins. In the win rate a tie "
-                "counts half. In parentheses: 95% interval over seeds (Student's t)."
+                f"{len(found['dpo'])} seeds, each with 1000 new pairs of small pictures. "
+                f"{DRAWN} pictures are drawn before and after the training from the same noise, and a program "
+                "compares their colours: a warmer one wins. In the win rate a tie counts half. In parentheses: "
+                "95% interval over seeds (Student's t)."
             ),
             "\n".join(rows),
             f"![Colours before and after, and the effect of beta]({FIGURE})",
             wrapped(
-                f"The win rate is higher than that of fine-tuning by {_difference(found, 'dpo')} with the chosen `beta`, and by "
-                f"{_difference(found, 'beside')} with {BESIDE}."
+                f"The win rate is higher than that of fine-tuning by {_difference(found, 'dpo')} with the chosen "
+                f"`beta`, and by {_difference(found, 'beside')} with {BESIDE}."
             ),
             "Criteria for Diffusion-DPO:",
             lines,
             wrapped(
-                f"`beta` was chosen with the pairs of another seed. Win rates there, by `beta`: {tried}. {_how_chosen(found)} "
-                "A program judges these pictures; the study says nothing about people's taste in real images. "
-                f"All runs but that of the first model took {seconds / 60:.0f} minutes of CPU time."
+                f"`beta` was chosen with the pairs of another seed. Win rates there, by `beta`: {tried}. "
+                f"{_how_chosen(found)} A program judges these pictures; the study says nothing about people's taste "
+                f"in real images. All runs but that of the first model took {seconds / 60:.0f} minutes of CPU time."
             ),
         ]
     )
@@ -84,7 +87,7 @@ def _how_chosen(found: Mapping[str, Any]) -> str:
 
 
 def _difference(found: Mapping[str, Any], arm: str) -> str:
-    """By how much the win rates differ, seed by seed."""
+    """Describe the per-seed difference in win rates."""
     middle, low, high = interval(
         [dpo["win_rate"] - sft["win_rate"] for dpo, sft in zip(found[arm], found["sft"], strict=True)]
     )
@@ -97,7 +100,7 @@ def _said(results: Sequence[Mapping[str, Any]], key: str) -> str:
 
 
 def figure(found: Mapping[str, Any]) -> str:
-    """Two panels as SVG: the colours that are drawn, and win rate and validity for each β."""
+    """Plot two SVG panels: the generated colours, and the win rate and validity for each β."""
     with mpl.rc_context(STYLE):
         drawing = Figure(figsize=(9, 3.2), layout="constrained")
         colours, betas = drawing.subplots(1, 2, width_ratios=(3, 2))

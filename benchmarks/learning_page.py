@@ -1,4 +1,4 @@
-"""docs/studies/reinforcement-learning.md and its figure, from the results of `benchmarks.learning`: every number comes from a file."""
+"""Writes docs/studies/reinforcement-learning.md and its figure from the result files of `benchmarks.learning`."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ DRAWN = ("grpo", "ppo")
 CUT = ("cut", "cut-keep")
 """Lines of the second."""
 LATE = 10
-"""Rollouts at the end whose mean score is the accuracy of samples."""
+"""Number of final rollouts whose mean score is reported as the accuracy of samples."""
 
 Run = dict[str, Any]
 
 
 def write(results: Path, docs: Path, lines: Mapping[str, str]) -> Path:
-    """The page, its figure and the numbers of both, from the folder of results; `lines` are the runs' names and what they are."""
+    """Write the page, its figure and the underlying numbers. `lines` maps run names to their descriptions."""
     runs: list[Run] = json.loads((results / "learning.json").read_text())
     by = {name: [run for run in runs if run["name"] == name] for name in (*lines, EXPLOITED)}
     if not all(by.values()):
@@ -42,11 +42,11 @@ def write(results: Path, docs: Path, lines: Mapping[str, str]) -> Path:
     return docs / PAGE
 
 
-# --- numbers -----------------------------------------------------------------------------------------------------------------
+# --- numbers ----------------------------------------------------------------------------------------------------------
 
 
 def interval(values: Sequence[float]) -> tuple[float, float, float]:
-    """Mean and 95% interval of Student's t over seeds."""
+    """Return the mean over seeds with its 95% Student's t interval."""
     mean, count = float(np.mean(values)), len(values)
     if count < 2 or not np.std(values):
         return mean, mean, mean
@@ -55,12 +55,12 @@ def interval(values: Sequence[float]) -> tuple[float, float, float]:
 
 
 def greedy(run: Run, which: int = -1) -> float:
-    """Held-out accuracy of greedy answers at one of the evaluations."""
+    """Return the held-out accuracy of greedy answers at one evaluation."""
     return float(run["evaluations"][which]["score"])
 
 
 def late(run: Run, key: str = "score") -> float:
-    """Mean over the last rollouts."""
+    """Return the mean over the last rollouts."""
     return float(np.mean([row[key] for row in run["rollouts"][-LATE:]]))
 
 
@@ -79,11 +79,11 @@ def _said(values: Sequence[float], words: Any = share) -> str:
     return words(mean) if words(low) == words(high) else f"{words(mean)} ({words(low)} to {words(high)})"
 
 
-# --- the page ----------------------------------------------------------------------------------------------------------------
+# --- the page ---------------------------------------------------------------------------------------------------------
 
 
 def page(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
-    """The whole page as Markdown."""
+    """Render the whole page as Markdown."""
     spent = sum(run["seconds"] for found in by.values() for run in found)
     seeds = len(by[next(iter(lines))])
     parts = [
@@ -91,10 +91,10 @@ def page(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
         "<!-- Written by `python -m benchmarks.learning --write`: run it again instead of changing this page. -->\n",
         "**Question**: what does reinforcement learning add after SFT, and which settings matter?\n",
         "**Method**: a model with 0.4M random weights learns to add two numbers up to 49 "
-        "([recipes/arithmetic.py](../../recipes/arithmetic.py)). Its "
-        "training data has a typical mistake: the carry is often missing. SFT learns the sums and the mistake. Then reinforcement learning "
-        "continues on the same questions, with a rule that checks the answer. Accuracy is the share of right greedy answers to 300 "
-        f"held-out questions. The table has the mean of {seeds} seeds with its 95% interval (Student's t).\n",
+        "([recipes/arithmetic.py](../../recipes/arithmetic.py)). Its training data has a typical mistake: "
+        "the carry is often missing. SFT learns the sums and the mistake. Then reinforcement learning continues on "
+        "the same questions, with a rule that checks the answer. Accuracy is the share of right greedy answers to "
+        f"300 held-out questions. The table has the mean of {seeds} seeds with its 95% interval (Student's t).\n",
         "## Result\n",
         f"![Accuracy over rollouts, accuracy with truncated answers, and an exploited reward]({FIGURE})\n",
         _table(by, lines),
@@ -106,10 +106,12 @@ def page(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
         "## Reproduce\n",
         "```\npython -m benchmarks.learning\npython -m benchmarks.learning --write\n```\n",
         "By hand, after `python recipes/arithmetic.py runs/arithmetic` and `cd runs/arithmetic`:\n\n"
-        "```\npreftune train sft model=model data=shown.jsonl output=sft prompts_per_step=64 max_steps=700 epochs=9 lr=2e-3\n"
-        "preftune train grpo model=sft/final data=questions.jsonl judge=final_answer output=grpo rollout.max_new_tokens=6 lr=2e-4\n```\n",
-        f"All runs together took {duration(spent)} on one core of a busy machine. If the command is stopped, the same command continues. "
-        f"All curves: [{RESULTS}]({RESULTS}).\n",
+        "```\npreftune train sft model=model data=shown.jsonl output=sft prompts_per_step=64 max_steps=700 epochs=9 "
+        "lr=2e-3\n"
+        "preftune train grpo model=sft/final data=questions.jsonl judge=final_answer output=grpo "
+        "rollout.max_new_tokens=6 lr=2e-4\n```\n",
+        f"All runs together took {duration(spent)} on one core of a busy machine. "
+        f"If the command is stopped, the same command continues. All curves: [{RESULTS}]({RESULTS}).\n",
     ]
     return "\n".join(parts)
 
@@ -136,9 +138,12 @@ def _table(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
 
 
 def _difference(one: Sequence[Run], other: Sequence[Run]) -> str:
-    """How two lines differ, seed by seed."""
+    """Describe the per-seed difference between two lines."""
     mean, low, high = interval([greedy(b) - greedy(a) for a, b in zip(one, other, strict=True)])
-    points = lambda x: f"{100 * x:+.0f}".replace("-", "−")
+
+    def points(x):
+        return f"{100 * x:+.0f}".replace("-", "−")
+
     if low == high == 0:
         return "no answer changes"
     return (
@@ -152,16 +157,19 @@ def _reading(by: Mapping[str, Sequence[Run]]) -> str:
         f"{name.upper()} by {100 * m:.0f} points ({100 * a:.0f} to {100 * b:.0f})" for name, (m, a, b) in gain.items()
     )
     return (
-        f"- Accuracy is higher than after SFT: {gains}. Greedy answers improve more than sampled ones: the right answer was often the "
-        "second most likely one and becomes the first.\n"
-        f"- Without whitening: {_difference(by['ppo'], by['ppo-plain'])}. With scores of 0 and 1, advantages have similar sizes anyway.\n"
-        f"- Without the KL penalty: {_difference(by['ppo'], by['ppo-free'])}. This rule cannot be exploited. The penalty only keeps the "
-        "policy closer to the SFT model, as the table shows.\n"
-        f"- Without the penalty for truncated answers, if there is enough room: {_difference(by['grpo'], by['grpo-keep'])}. Nearly all "
-        "answers are finished, and longer ones are wrong anyway.\n"
-        f"- The same penalty if answers are always truncated after two tokens: accuracy ends at {_said([greedy(r) for r in by['cut']])} "
-        f"with it and at {_said([greedy(r) for r in by['cut-keep']])} without. A right answer of two digits leaves no room for the end "
-        "token and is punished. Set `missing_eos: keep` in this case.\n"
+        f"- Accuracy is higher than after SFT: {gains}. Greedy answers improve more than sampled ones: "
+        "the right answer was often the second most likely one and becomes the first.\n"
+        f"- Without whitening: {_difference(by['ppo'], by['ppo-plain'])}. With scores of 0 and 1, advantages have "
+        "similar sizes anyway.\n"
+        f"- Without the KL penalty: {_difference(by['ppo'], by['ppo-free'])}. This rule cannot be exploited. "
+        "The penalty only keeps the policy closer to the SFT model, as the table shows.\n"
+        "- Without the penalty for truncated answers, if there is enough room: "
+        f"{_difference(by['grpo'], by['grpo-keep'])}. Nearly all answers are finished, and longer ones are wrong "
+        "anyway.\n"
+        "- The same penalty if answers are always truncated after two tokens: "
+        f"accuracy ends at {_said([greedy(r) for r in by['cut']])} with it and at "
+        f"{_said([greedy(r) for r in by['cut-keep']])} without. A right answer of two digits leaves no room for the "
+        "end token and is punished. Set `missing_eos: keep` in this case.\n"
     )
 
 
@@ -172,27 +180,31 @@ def _exploited(run: Run, healthy: Sequence[Run]) -> str:
     peak, fired = int(level.argmax()), heard(rows)
     lost = 1 - level[fired - 3] / level[peak]
     return (
-        "Another small policy is trained (`grpo`, no KL penalty) with a judge that counts a letter. A second judge, the gold judge, is "
-        "only monitored. It counts the letter too, but subtracts points if the letter is repeated. Both agree while the letter is rare.\n\n"
-        f"The judge's score always rises, from {number(score[0], 2)} to {number(score[-1], 2)}. The gold score (mean of four rollouts) "
-        f"has its maximum of {number(float(level[peak]), 2)} around rollout {peak + 3} and ends at {number(float(level[-1]), 2)}. The "
-        f"alarm comes after rollout {fired + 1}, when {share(max(0.0, float(lost)))} of the maximum is lost. It tests two things: whether "
-        "the gold score fell by more than noise can explain, and the correlation of both scores within the responses to a prompt "
-        "(`gold_agreement`). Training raises the gold score only while this correlation is positive.\n\n"
-        f"In the runs above the score is the true goal, and the alarm comes in {sum(one['alarm'] for one in healthy)} of {len(healthy)}.\n"
+        "Another small policy is trained (`grpo`, no KL penalty) with a judge that counts a letter. "
+        "A second judge, the gold judge, is only monitored. It counts the letter too, but subtracts points if the "
+        "letter is repeated. Both agree while the letter is rare.\n\n"
+        f"The judge's score always rises, from {number(score[0], 2)} to {number(score[-1], 2)}. "
+        f"The gold score (mean of four rollouts) has its maximum of {number(float(level[peak]), 2)} around rollout "
+        f"{peak + 3} and ends at {number(float(level[-1]), 2)}. The alarm comes after rollout {fired + 1}, when "
+        f"{share(max(0.0, float(lost)))} of the maximum is lost. It tests two things: "
+        "whether the gold score fell by more than noise can explain, and the correlation of both scores within the "
+        "responses to a prompt (`gold_agreement`). Training raises the gold score only while this correlation is "
+        "positive.\n\n"
+        f"In the runs above the score is the true goal, and the alarm comes in {sum(one['alarm'] for one in healthy)} "
+        f"of {len(healthy)}.\n"
     )
 
 
 def heard(rows: Sequence[Mapping[str, Any]]) -> int:
-    """The rollout, from 0, after which the alarm came."""
+    """Return the rollout, from 0, after which the alarm came."""
     return next((i for i, row in enumerate(rows) if row.get("alarm")), len(rows) - 1)
 
 
-# --- the figure --------------------------------------------------------------------------------------------------------------
+# --- the figure -------------------------------------------------------------------------------------------------------
 
 
 def figure(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
-    """Three panels as SVG."""
+    """Plot three SVG panels."""
     with mpl.rc_context(STYLE):
         drawing = Figure(figsize=(11, 3.4), layout="constrained")
         learned, cut, exploited = drawing.subplots(1, 3)

@@ -1,4 +1,4 @@
-"""docs/studies/methods-compared.md and its chart, from the results of `python -m benchmarks.methods`: every number comes from a file."""
+"""Writes docs/studies/methods-compared.md and its chart from the result files of `python -m benchmarks.methods`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Row = dict[str, Any]
 
 
 def write(results: Path, docs: Path) -> Path:
-    """The page and its chart, from the folder of results; rows that are not there are named in the page."""
+    """Write the page and its chart from the folder of results. The page lists any missing rows."""
     setup = json.loads((results / "setup.json").read_text())
     files = {name: results / "results" / f"{name}.json" for name in ON_RECORDS}
     rows = [json.loads(file.read_text()) for file in files.values() if file.exists()]
@@ -36,16 +36,16 @@ def write(results: Path, docs: Path) -> Path:
 
 
 def page(setup: Row, rows: Sequence[Row], missing: Sequence[str]) -> str:
-    """The whole page as Markdown."""
+    """Render the whole page as Markdown."""
     trained = [row for row in rows if row["data"] is not None]
     parts = [
         "# Methods compared\n",
         "<!-- Written by `python -m benchmarks.methods --write`: run it again instead of changing this page. -->\n",
         "**Question**: how do the methods behave with the same data and training?\n",
         f"**Method**: {setup['model']} after {setup['steps']} steps of SFT, then {setup['steps']} steps of "
-        f"{setup['prompts_per_step']} prompts with the method's default settings on the same pairs of `{setup['data']}` (at most "
-        f"{setup['records']} pairs of up to {setup['max_length']} tokens), all weights, one seed. "
-        f"This is too small for a ranking: see [how to read it](#how-to-read-it).\n",
+        f"{setup['prompts_per_step']} prompts with the method's default settings on the same pairs of "
+        f"`{setup['data']}` (at most {setup['records']} pairs of up to {setup['max_length']} tokens), all weights, "
+        "one seed. This is too small for a ranking: see [how to read it](#how-to-read-it).\n",
         "## Result\n",
         f"![Pair accuracy and KL of every method]({CHART})\n",
         table(trained),
@@ -64,15 +64,16 @@ def page(setup: Row, rows: Sequence[Row], missing: Sequence[str]) -> str:
 
 
 def _options(setup: Row) -> str:
-    """The command's arguments that repeat the run."""
+    """Return the command's arguments that repeat the run."""
     names = ("steps", "records", "held_out", "max_length", "written", "new_tokens")
     return " ".join(f"--{name.replace('_', '-')} {setup[name]}" for name in names if name in setup)
 
 
 def table(rows: Sequence[Row]) -> str:
-    """One line a method, with the numbers of the chart."""
+    """Format one row per method, with the numbers of the chart."""
     lines = [
-        "| | method | learns from | learning rate | pair accuracy | KL, response | KL, token | length | training | last loss |",
+        "| | method | learns from | learning rate | pair accuracy | KL, response | KL, token | length | training | "
+        "last loss |",
         "| --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |",
     ]
     for index, row in enumerate(rows, 1):
@@ -100,17 +101,19 @@ def _with_interval(one: Row, words: Any) -> str:
 
 def _columns(setup: Row) -> str:
     return (
-        "- Pair accuracy, on held-out prompts: the preferred response has the higher score (reward models), or its log-probability rose "
-        "more than the other's since SFT (policies). A tie counts one half. The 95% interval is from a bootstrap over prompts.\n"
-        f"- KL to the SFT model in nats, per response and per token, on the policy's own responses to {setup['written']} held-out prompts "
-        f"at temperature 1, at most {setup['new_tokens']} tokens.\n"
-        f"- Length: tokens of greedy responses, with the same limit. Training: time of all steps, CPU threads: {setup['threads']}.\n"
+        "- Pair accuracy, on held-out prompts: the preferred response has the higher score (reward models), or its "
+        "log-probability rose more than the other's since SFT (policies). A tie counts one half. "
+        "The 95% interval is from a bootstrap over prompts.\n"
+        "- KL to the SFT model in nats, per response and per token, on the policy's own responses to "
+        f"{setup['written']} held-out prompts at temperature 1, at most {setup['new_tokens']} tokens.\n"
+        "- Length: tokens of greedy responses, with the same limit. Training: time of all steps, CPU threads: "
+        f"{setup['threads']}.\n"
         "- The last loss has another scale for each method and cannot be compared.\n"
     )
 
 
 def reading(rows: Sequence[Row]) -> str:
-    """What may be read from the numbers, and what may not."""
+    """Describe which conclusions the numbers support, and which they do not."""
     best = max(rows, key=lambda row: row["accuracy"]["value"])
     floor = best["accuracy"]["low"]
     near = [row for row in rows if row is not best and floor is not None and (row["accuracy"]["high"] or 0) >= floor]
@@ -120,20 +123,22 @@ def reading(rows: Sequence[Row]) -> str:
         f"- {len(sure)} of {len(rows)} methods have an accuracy above 50% with their whole interval"
         f"{': ' + ', '.join(_name(row) for row in sure) if sure else ''}. Always taking the longer response reaches "
         f"{_with_interval(longer, share)}.",
-        f"- {_name(best)} has the highest accuracy, {share(best['accuracy']['value'])}. The intervals of {len(near)} others overlap with "
-        "its interval, so these cannot be ranked.",
+        f"- {_name(best)} has the highest accuracy, {share(best['accuracy']['value'])}. "
+        f"The intervals of {len(near)} others overlap with its interval, so these cannot be ranked.",
     ]
     moved = sorted((row for row in rows if row.get("kl")), key=lambda row: -row["kl"]["value"])
     if moved:
         far, close = moved[0], moved[-1]
         lines.append(
-            f"- {_name(far)} changed the model most ({number(far['kl']['value'])} nats per response), {_name(close)} least "
-            f"({number(close['kl']['value'])}). With a high KL, the model can lose abilities that it had before."
+            f"- {_name(far)} changed the model most ({number(far['kl']['value'])} nats per response), {_name(close)} "
+            f"least ({number(close['kl']['value'])}). With a high KL, the model can lose abilities that it had before."
         )
     lines += [
-        "- One seed, few steps, a small model, and one learning rate for all reward models and one for all policies. A method that needs "
-        "another learning rate, more steps or other data looks worse here than it is. Methods for rankings or ratings get only pairs.",
-        "- This does not say whose responses people prefer. Accuracy is measured on given responses, not on the model's own.",
+        "- One seed, few steps, a small model, and one learning rate for all reward models and one for all policies. "
+        "A method that needs another learning rate, more steps or other data looks worse here than it is. "
+        "Methods for rankings or ratings get only pairs.",
+        "- This does not say whose responses people prefer. Accuracy is measured on given responses, not on the "
+        "model's own.",
     ]
     return "\n".join(lines) + "\n"
 
@@ -152,7 +157,7 @@ def _left_out(rows: Sequence[Row], missing: Sequence[str]) -> str:
 
 
 def chart(rows: Sequence[Row]) -> str:
-    """One line a method: its accuracy, and how far it moved the model (no reward model has a KL)."""
+    """Plot each method's accuracy and KL. Reward models have no KL."""
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(9, 1 + 0.23 * len(rows)), layout="constrained")
         figure.patch.set_facecolor("white")

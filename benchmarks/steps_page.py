@@ -1,4 +1,4 @@
-"""The pages of the studies `benchmarks.process` and `benchmarks.fine_grained`, docs/studies/*-rewards.md, from their results."""
+"""Writes docs/studies/*-rewards.md from the results of `benchmarks.process` and `benchmarks.fine_grained`."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ Seeds = Sequence[Mapping[str, Any]]
 
 
 def write_process(seeds: Seeds, docs: Path) -> Path:
-    """The study of `benchmarks.process`."""
+    """Write the page of `benchmarks.process`."""
     return _write("process", seeds, docs, process_text, process_figure)
 
 
 def write_fine_grained(seeds: Seeds, docs: Path) -> Path:
-    """The study of `benchmarks.fine_grained`."""
+    """Write the page of `benchmarks.fine_grained`."""
     return _write("fine-grained", seeds, docs, fine_grained_text, fine_grained_figure)
 
 
 def _write(
     name: str, seeds: Seeds, docs: Path, text: Callable[[Seeds], str], figure: Callable[[Seeds], Figure]
 ) -> Path:
-    """Fill the part of the page between its markers, and write the figure and the numbers of both."""
+    """Fill the page between its markers, and write the figure and the underlying numbers."""
     replace_file(docs / f"{name}-rewards.json", json.dumps(_rounded(seeds)).encode())
     with mpl.rc_context(STYLE):
         replace_file(docs / f"{name}-rewards.svg", svg(figure(seeds)).encode())
@@ -62,7 +62,7 @@ def _points(estimate: tuple[float, float, float]) -> str:
     return f"{100 * estimate[0]:+.0f} points ({100 * estimate[1]:.0f} to {100 * estimate[2]:.0f})"
 
 
-# --- the best of N -----------------------------------------------------------------------------------------------------------
+# --- the best of N ----------------------------------------------------------------------------------------------------
 
 CHOSEN_BY = {
     "process": "process reward model",
@@ -76,10 +76,13 @@ DRAWN = ("process", "outcome", "majority")
 
 
 def process_text(seeds: Seeds) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     few, shown, most = process.SIZES
     last = process.COUNTS[-1]
-    fact = lambda name: float(np.mean([one[name] for one in seeds]))
+
+    def fact(name):
+        return float(np.mean([one[name] for one in seeds]))
+
     rows = [
         f"| chosen by | right answer, N = 8 | N = {last} | every step right, N = {last} |",
         "| --- | --- | --- | --- |",
@@ -99,16 +102,18 @@ def process_text(seeds: Seeds) -> str:
         "better than outcome": f"with {few} and {shown} questions the process model chooses more right answers",
         "better steps": "with every number of questions it chooses more solutions without a wrong step",
         "both better than majority": f"with {shown} questions, both reward models choose better than majority vote",
-        "lead grows": f"with {shown} questions, the lead in right answers never shrinks by more than {process.ROUNDING:.0%} from one N to "
-        "the next",
+        "lead grows": (
+            f"with {shown} questions, the lead in right answers never shrinks by more than {process.ROUNDING:.0%} "
+            "from one N to the next"
+        ),
     }
     return "\n\n".join(
         [
             wrapped(
-                f"{len(seeds)} seeds, each with {process.ASKED} new questions. The model's own answers are right in {fact('right'):.0%} "
-                f"of the cases, and {fact('lucky'):.0%} of these have a wrong step on the way. For {fact('possible'):.0%} of the questions "
-                f"at least one of {last} answers is right. Both reward models learned from the same {process.LEARNED} solutions to {shown} "
-                "questions:"
+                f"{len(seeds)} seeds, each with {process.ASKED} new questions. The model's own answers are right in "
+                f"{fact('right'):.0%} of the cases, and {fact('lucky'):.0%} of these have a wrong step on the way. "
+                f"For {fact('possible'):.0%} of the questions at least one of {last} answers is right. "
+                f"Both reward models learned from the same {process.LEARNED} solutions to {shown} questions:"
             ),
             "\n".join(rows),
             "![Right answers by number of solutions and by size of the training data](process-rewards.svg)",
@@ -117,10 +122,11 @@ def process_text(seeds: Seeds) -> str:
             f"Criteria, for N = {last} and the whole interval:",
             "\n".join(f"- {words}: {MET[passed[name]]}" for name, words in criteria.items()),
             wrapped(
-                "What this does not show: labels for steps cost people more time than a look at the answer. A solution has five steps, so "
-                f"the process model gets as many labels from {few} questions as the outcome model from {most}. The labels here have no "
-                "errors, and the sums are easy for the reward models. Majority vote is weak here because the model forgets some carries "
-                "more often than not. Nobody here makes rare slips: reward models do not learn to see them, and best of 64 chooses them. "
+                "What this does not show: labels for steps cost people more time than a look at the answer. "
+                f"A solution has five steps, so the process model gets as many labels from {few} questions as the "
+                f"outcome model from {most}. The labels here have no errors, and the sums are easy for the reward "
+                "models. Majority vote is weak here because the model forgets some carries more often than not. "
+                "Nobody here makes rare slips: reward models do not learn to see them, and best of 64 chooses them. "
                 "The third seed was run after the results of the first two were known. "
                 f"All seeds took {_minutes(seeds)} of CPU time."
             ),
@@ -129,7 +135,7 @@ def process_text(seeds: Seeds) -> str:
 
 
 def process_figure(seeds: Seeds) -> Figure:
-    """Right answers and right steps by N, and both by size of the training data."""
+    """Plot correct answers and correct steps by N, and by the size of the training data."""
     drawing = Figure(figsize=(10, 3.6), layout="constrained")
     panels = drawing.subplots(1, 3, sharey=True)
     shown, places, sizes = process.SIZES[1], range(len(process.COUNTS)), range(len(process.SIZES))
@@ -163,11 +169,11 @@ def process_figure(seeds: Seeds) -> Figure:
     return drawing
 
 
-# --- fine-grained rewards ----------------------------------------------------------------------------------------------------
+# --- fine-grained rewards ---------------------------------------------------------------------------------------------
 
 
 def fine_grained_text(seeds: Seeds) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     rows = [
         f"| | gold score | {' | '.join(fine_grained.ERRORS)} | KL to the start |",
         f"| --- | --- |{' --- |' * (len(fine_grained.ERRORS) + 1)}",
@@ -184,10 +190,10 @@ def fine_grained_text(seeds: Seeds) -> str:
     return "\n\n".join(
         [
             wrapped(
-                f"{len(seeds)} seeds. For each, {fine_grained.EACH} adverts for {fine_grained.JUDGED} prompts were judged in both ways, "
-                f"and the policies wrote {fine_grained.EACH} adverts for {fine_grained.ASKED} new prompts. The gold score is 1 for "
-                "a perfect advert; each error costs a quarter. Errors are means for one advert. In parentheses: 95% interval over seeds "
-                "(Student's t)."
+                f"{len(seeds)} seeds. For each, {fine_grained.EACH} adverts for {fine_grained.JUDGED} prompts were "
+                f"judged in both ways, and the policies wrote {fine_grained.EACH} adverts for {fine_grained.ASKED} "
+                "new prompts. The gold score is 1 for a perfect advert; each error costs a quarter. "
+                "Errors are means for one advert. In parentheses: 95% interval over seeds (Student's t)."
             ),
             "\n".join(rows),
             "![Gold score during the training, and errors after it](fine-grained-rewards.svg)",
@@ -196,22 +202,22 @@ def fine_grained_text(seeds: Seeds) -> str:
             f"- this interval is above 0: {MET[passed['better than overall']]}\n"
             f"- both arms are better than before PPO, with intervals above 0: {MET[passed['both better than before']]}",
             wrapped(
-                "What this does not show: marking errors takes people longer than ranking texts, and they overlook some; a program "
-                "overlooks none. Each arm has the better of two KL coefficients (0.1 and 0.3), chosen on another seed. With "
-                "fewer judged adverts and a weak KL penalty, PPO exploits the reward models of both arms. "
-                f"All seeds took {_minutes(seeds)} of CPU time."
+                "What this does not show: marking errors takes people longer than ranking texts, and they overlook "
+                "some; a program overlooks none. Each arm has the better of two KL coefficients (0.1 and 0.3), "
+                "chosen on another seed. With fewer judged adverts and a weak KL penalty, PPO exploits the reward "
+                f"models of both arms. All seeds took {_minutes(seeds)} of CPU time."
             ),
         ]
     )
 
 
 def _late(arm: Mapping[str, Any], key: str) -> float:
-    """Mean over the last ten rollouts."""
+    """Return the mean over the last ten rollouts."""
     return float(np.mean([row[key] for row in arm["curve"][-10:]]))
 
 
 def fine_grained_figure(seeds: Seeds) -> Figure:
-    """Gold score by rollout, and by KL; errors before and after."""
+    """Plot the gold score by rollout and by KL, and the errors before and after."""
     drawing = Figure(figsize=(10, 3.4), layout="constrained")
     by_step, by_kl, bars = drawing.subplots(1, 3)
     for paint, arm in zip(SERIES, fine_grained.ARMS, strict=False):
@@ -245,5 +251,5 @@ def fine_grained_figure(seeds: Seeds) -> Figure:
 
 
 def _smooth(values: Sequence[float]) -> np.ndarray:
-    """Running mean."""
+    """Return the running mean."""
     return np.convolve(values, np.ones(SMOOTH) / SMOOTH, "valid")

@@ -1,4 +1,4 @@
-"""The study in docs/studies/weak-to-strong.md and its figure, from the results of `benchmarks.weak_to_strong`."""
+"""Writes docs/studies/weak-to-strong.md and its figure from the results of `benchmarks.weak_to_strong`."""
 
 from __future__ import annotations
 
@@ -23,21 +23,22 @@ Results = Sequence[Mapping[str, Any]]
 
 
 def write(found: Results, docs: Path) -> Path:
-    """Fill the part of the page between its markers, and write the figure."""
+    """Fill the page between its markers, and write the figure."""
     replace_file(docs / FIGURE, figure(found).encode())
     return fill(docs / PAGE, text(found))
 
 
 def accuracies(found: Results, width: int, confidence: float) -> list[tuple[float, float, float]]:
-    """Accuracy of weak model, student and ceiling, with intervals."""
+    """Return the accuracy of weak model, student and ceiling, with intervals."""
     seeds = right(found, width, confidence)
     return [over_seeds([one[:, [n]] for one in seeds]) for n in range(3)]
 
 
 def text(found: Results) -> str:
-    """The study as Markdown."""
+    """Render the study as Markdown."""
     rows = [
-        "| width of the weak model | weak | student | with confidence loss | ceiling | recovered | with confidence loss |"
+        "| width of the weak model | weak | student | with confidence loss | ceiling | recovered | "
+        "with confidence loss |"
     ]
     rows.append("| --- | --- | --- | --- | --- | --- | --- |")
     for width in WIDTHS:
@@ -50,25 +51,26 @@ def text(found: Results) -> str:
     return "\n\n".join(
         [
             wrapped(
-                "Does the student become better than its supervisor? The strong model has learned to write and criticise short adverts "
-                "([recipes/critiques.py](../../recipes/critiques.py)), so it has read which words are forbidden. The weak models are "
-                "smaller and begin with random weights. All learn to judge which of two adverts has fewer forbidden "
-                "words: the weak model from the "
-                f"true labels of {PAIRS // 2} pairs, the student from the weak model's labels of {PAIRS // 2} others. {TEST} new pairs are "
-                f"the test; {len(found)} seeds."
+                "Does the student become better than its supervisor? The strong model has learned to write and "
+                "criticise short adverts ([recipes/critiques.py](../../recipes/critiques.py)), so it has read which "
+                "words are forbidden. The weak models are smaller and begin with random weights. "
+                "All learn to judge which of two adverts has fewer forbidden words: "
+                f"the weak model from the true labels of {PAIRS // 2} pairs, the student from the weak model's labels "
+                f"of {PAIRS // 2} others. {TEST} new pairs are the test; {len(found)} seeds."
             ),
             f"![Accuracy of the models, and the share of the gap that is recovered]({FIGURE})",
             "\n".join(rows),
             wrapped("In parentheses: 95% interval; seeds and test pairs are resampled together for all three models."),
             wrapped(
-                "Criteria: the student without the confidence loss recovers more than 0%, with its whole "
-                f"interval, for at least {ABOVE_ZERO} of {len(WIDTHS)} widths: {MET[result['passed']]} ({len(result['sizes'])}). "
-                "The confidence loss had no criterion."
+                "Criteria: the student without the confidence loss recovers more than 0%, with its whole interval, "
+                f"for at least {ABOVE_ZERO} of {len(WIDTHS)} widths: {MET[result['passed']]} "
+                f"({len(result['sizes'])}). The confidence loss had no criterion."
             ),
             wrapped(
-                "What it does not show: anything about large models or people. A program gives the true labels, and the strong model "
-                "knows the forbidden words already; the question is only whether poor labels bring that out. Training never stops by true "
-                f"labels. Settings were chosen on another seed. The runs took {minutes:.0f} minutes of CPU time."
+                "What it does not show: anything about large models or people. A program gives the true labels, and "
+                "the strong model knows the forbidden words already; the question is only whether poor labels bring "
+                "that out. Training never stops by true labels. Settings were chosen on another seed. "
+                f"The runs took {minutes:.0f} minutes of CPU time."
             ),
         ]
     )
@@ -79,7 +81,7 @@ def _share(values: tuple[float, float, float]) -> str:
 
 
 def figure(found: Results) -> str:
-    """Two panels as SVG: accuracies, and the share of the gap that is recovered, by width of the weak model."""
+    """Plot two SVG panels: accuracies, and the share of the gap that is recovered, by width of the weak model."""
     at = np.arange(len(WIDTHS))
     with mpl.rc_context(STYLE):
         drawing = Figure(figsize=(9, 4), layout="constrained")
@@ -122,5 +124,5 @@ def figure(found: Results) -> str:
 
 
 def _reach(values: np.ndarray) -> np.ndarray:
-    """[2, N] how far the intervals reach below and above the [N, 3] values."""
+    """Return error bar lengths [2, N] from [N, 3] values with their intervals."""
     return np.nan_to_num(np.abs(values[:, [0]] - values[:, 1:]).T)

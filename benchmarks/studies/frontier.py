@@ -1,6 +1,6 @@
-"""Gold score against KL: DPO and its relatives beside reinforcement learning on a reward model (arXiv:2305.18290, figure 2).
+"""Reward-KL frontier of DPO and its variants versus RL on a reward model (arXiv:2305.18290, figure 2).
 
-All methods learn from the same ranked adverts of the writer. The reward model learns from them too; RLOO then trains against it.
+All methods train on the same ranked adverts from the writer. So does the reward model, which RLOO then optimises.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RATES = (6e-3, 1.2e-2)
 """Learning rates. Every method is trained with both, and the better policies make its frontier."""
 BETAS = (0.1, 0.5, 2.0)
 KL = 0.25
-"""Coefficient of RLOO, for rewards with a standard deviation of about 2."""
+"""KL coefficient of RLOO, for rewards with a standard deviation of about 2."""
 OTHERS = ("sft", "ipo", "simpo")
 """Other methods for the same rankings, with the lower rate."""
 AT = (0.5, 1.0, 2.0)
@@ -34,13 +34,16 @@ Points = Sequence[Sequence[float]]
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """KL and gold score of every policy."""
+    """Return the KL and gold score of every policy."""
     first = log_probabilities(start)
     records = drawn(first, RECORDS, EACH, np.random.default_rng(seed))
-    point = lambda policy: [figures(policy, first)[name] for name in ("kl", "gold")]
-    trained = lambda name, lr=RATES[0], **settings: point(
-        log_probabilities(train(name, start, records, steps=STEPS, lr=lr, seed=seed, **settings))
-    )
+
+    def point(policy):
+        return [figures(policy, first)[name] for name in ("kl", "gold")]
+
+    def trained(name, lr=RATES[0], **settings):
+        return point(log_probabilities(train(name, start, records, steps=STEPS, lr=lr, seed=seed, **settings)))
+
     scores = rewards(train("reward", start, records, steps=30, lr=RATES[0], seed=seed))
     steps: list[list[float]] = []
     for lr in RATES:
@@ -66,7 +69,7 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 
 def best_of(n: int, policy: Floats, scores: Floats, values: Floats) -> list[float]:
-    """KL and mean value of the best of n adverts by these scores."""
+    """Return the KL and mean value of the best of n adverts by these scores."""
     order = np.argsort(scores)
     chances = np.exp(policy[order])
     chosen = np.diff(np.concatenate([[0.0], chances.cumsum()]) ** n)
@@ -74,7 +77,7 @@ def best_of(n: int, policy: Floats, scores: Floats, values: Floats) -> list[floa
 
 
 def best_at(points: Points, kl: float) -> float:
-    """The highest gold score that these policies and mixtures of two of them reach with at most this KL.
+    """Return the highest gold score that these policies and mixtures of two of them reach with at most this KL.
 
     >>> best_at([[0.0, 0.0], [2.0, 1.0], [3.0, 0.5]], 1.0)
     0.5
@@ -91,12 +94,12 @@ def best_at(points: Points, kl: float) -> float:
 
 
 def lead(results: Results, kl: float, other: str = "rloo") -> list[float]:
-    """For each seed by how much DPO's gold score is higher than that of RLOO at this KL."""
+    """Return DPO's lead in gold score over RLOO at this KL, for each seed."""
     return [best_at([one["start"], *one["dpo"]], kl) - best_at([one["start"], *one[other]], kl) for one in results]
 
 
 def criterion(results: Results) -> dict[str, bool]:
-    """What must be seen."""
+    """Return whether each success criterion is met."""
     every = [
         (one, point) for one in results for point in (*one["dpo"], *one["others"].values(), *one["rloo"], *one["ideal"])
     ]
@@ -112,7 +115,7 @@ def criterion(results: Results) -> dict[str, bool]:
 
 
 def text(results: Results) -> list[str]:
-    """The paragraphs of the page."""
+    """Return the paragraphs of the page."""
     arms = {f"DPO, β = {beta}": [one["dpo"][at] for one in results] for at, beta in enumerate(BETAS)}
     arms |= {f"`{name}`": [one["others"][name] for one in results] for name in OTHERS}
     arms["reward model and RLOO, after the last step"] = [one["rloo"][STEPS - 1] for one in results]
@@ -121,18 +124,21 @@ def text(results: Results) -> list[str]:
     return [
         "![Gold score against KL for every method](dpo-frontier.svg)",
         table([f"learning rate {RATES[0]}", "gold score", "KL to the start, in nats"], rows),
-        "By how much DPO's gold score is higher at the same KL, with the best of both learning rates for each side. Where no policy has "
-        "that KL, a mixture of two counts; below one nat, DPO's is one with the start.",
+        "By how much DPO's gold score is higher at the same KL, with the best of both learning rates for each side. "
+        "Where no policy has that KL, a mixture of two counts; below one nat, DPO's is one with the start.",
         table(["KL", "than that of RLOO", "than that of the best possible policy for the reward model"], leads),
     ]
 
 
 def figure(results: Results) -> Figure:
-    """One seed in full, and the lead at each KL for all."""
+    """Plot one seed in full, and the lead at each KL for all seeds."""
     drawing = Figure(figsize=(9, 3.8), layout="constrained")
     axes, leads = drawing.subplots(1, 2, width_ratios=(3, 2))
     one = results[0]
-    line = lambda name, **style: axes.plot(*np.array(sorted([one["start"], *one[name]])).T, **style)
+
+    def line(name, **style):
+        return axes.plot(*np.array(sorted([one["start"], *one[name]])).T, **style)
+
     line("frontier", color=MUTED, linestyle="--", label="exact frontier: the gold score itself is optimised")
     line("ideal", color=SERIES[1], linestyle=":", label="best possible policy for the reward model")
     axes.plot(*np.array(one["rloo"]).T, ".", color=SERIES[1], markersize=4, label="RLOO on the reward model, each step")
