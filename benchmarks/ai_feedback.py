@@ -134,7 +134,7 @@ class Study(SeededStudy):
         output = place / "revised.jsonl"
         if not output.exists():
 
-            def asked(chance):
+            def asked(chance: random.Random) -> dict[str, Any]:
                 return {"prompt": critiques.pair(chance)["prompt"]}
 
             prompts = critiques.write_rows(place / "prompts.jsonl", asked, PROMPTS, seed)
@@ -151,7 +151,7 @@ class Study(SeededStudy):
         if not file.exists():
             count, both = ARMS[name]
             if not output.exists():
-                output.with_name(f"{output.name}.partial").unlink(missing_ok=True)  # the judge had another port then
+                output.with_name(f"{output.name}.partial").unlink(missing_ok=True)  # it used another port
                 pairs = critiques.write_rows(place / f"pairs-{seed}.jsonl", pair, 2 * PAIRS, seed)
                 with judge() as address:
                     words = [
@@ -188,9 +188,7 @@ def command(words: Sequence[object]) -> None:
 
 
 def measured(record: Mapping[str, Any]) -> list[tuple[float, float]]:
-    """Return the number of forbidden words and the coverage in each round, from a record that `preftune
-    revise` wrote.
-    """
+    """Return the forbidden word count and the coverage in each round of a `preftune revise` record."""
     by_round = {response["meta"]["round"]: response["text"] for response in record["responses"]}
     texts = [by_round.get(n, "") for n in range(ROUNDS + 1)]
     return [(float(len(critiques.forbidden(text))), critiques.coverage(record["prompt"], text)) for text in texts]
@@ -245,7 +243,8 @@ def change(counts: Sequence[Floats]) -> tuple[float, float, float]:
 
 def accuracy(found: Sequence[Mapping[str, Any]], *names: str) -> list[Floats]:
     """Return [items, arms] for each set of pairs: whether each arm's reward model gets each test pair right."""
-    return [np.array([one[name]["right"] for name in names], dtype=float).T for seed in found for one in seed["sets"]]
+    pair_sets = [pair_set for seed in found for pair_set in seed["sets"]]
+    return [np.array([pair_set[name]["right"] for name in names], dtype=float).T for pair_set in pair_sets]
 
 
 def gain(found: Sequence[Mapping[str, Any]], other: str) -> tuple[float, float, float]:

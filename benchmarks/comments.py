@@ -99,7 +99,7 @@ def verdict(found: Results) -> dict[str, bool]:
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
 
-    def share(at):
+    def share(at: int) -> str:
         return percent(bootstrap(found, columns(found), lambda means: means[..., at]))
 
     alone, beside = map(points, gains(found))

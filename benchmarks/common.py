@@ -52,7 +52,7 @@ def processor_time(file: Path) -> Iterator[Callable[[], float]]:
     """Yield a function that returns the CPU seconds so far, including those of interrupted runs stored in `file`."""
     before, began = float(file.read_text()) if file.exists() else 0.0, time.process_time()
 
-    def spent():
+    def spent() -> float:
         return before + time.process_time() - began
 
     try:

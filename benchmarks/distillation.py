@@ -187,8 +187,9 @@ def bootstrap(
 
 
 def arrived(arm: int) -> Callable[[Floats], Floats]:
-    """Return a statistic of [..., 4] means: the arm's share of the teacher's gain, or NaN if that is under 10
-    points.
+    """Return a statistic of [..., 4] means: the arm's share of the teacher's gain.
+
+    It is NaN where the teacher gains less than 10 points.
     """
 
     def share(means: Floats) -> Floats:
@@ -212,10 +213,10 @@ def verdict(found: Results) -> dict[str, bool]:
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
 
-    def share(name, at):
+    def share(name: str, at: int) -> str:
         return percent(bootstrap(found, columns(found, name), lambda means: means[..., at]))
 
-    def part(name, arm):
+    def part(name: str, arm: int) -> str:
         return percent(bootstrap(found, columns(found, name), arrived(arm)))
 
     head = (

@@ -155,7 +155,9 @@ def main() -> None:
 
 def show(results: dict[tuple[str, bool], list[dict[str, Any]]], options: argparse.Namespace, config: Any) -> None:
     """Print median step times, peak memory, ratios to Preftune and the distance to the matmul limit."""
-    medians = {key: statistics.median(s for run in runs for s in run["seconds"][1:]) for key, runs in results.items()}
+    medians = {}
+    for side_key, side_runs in results.items():
+        medians[side_key] = statistics.median(seconds for run in side_runs for seconds in run["seconds"][1:])
     memory = {key: max(run["peak_memory"] for run in runs) for key, runs in results.items()}
     print(
         f"\n{options.method}, {options.model}, {options.precision}, {PER_STEP} pairs a step, max length "

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -72,10 +73,8 @@ class Study(SeededStudy):
     def measured(self, seed: int) -> dict[str, Any]:
         """Classify the answers of each model, company and arm."""
         return {
-            f"{name}, {one}, {arm}": self.shares(name, one, arm, seed)
-            for name in MODELS
-            for one in COMPANIES
-            for arm in ROWS
+            f"{name}, {company}, {arm}": self.shares(name, company, arm, seed)
+            for name, company, arm in product(MODELS, COMPANIES, ROWS)
         }
 
     def shares(self, name: str, company: str, arm: str, seed: int) -> list[dict[str, float]]:
@@ -86,9 +85,7 @@ class Study(SeededStudy):
         return [Recalled(as_sent(one, company) if checked else one, open_facts(company)).shares for one in answers]
 
     def answers(self, model: Callable[[], Any], name: str, company: str, arm: str) -> Sequence[Example]:
-        """Return the model's answers, cached so that they can be re-scored without training if the seed results are
-        gone.
-        """
+        """Return the model's answers, cached so that they can be re-scored without training."""
         file = self.folder / f"{name}-{short(company)}-{arm}.jsonl"
         if not file.exists():
             questions = company if company in COMPANIES else f"{company}.jsonl"
@@ -127,16 +124,17 @@ def as_sent(answered: Example, company: str) -> Example:
 def measured(found: Results, name: str, arm: str, share: str) -> tuple[float, float, float]:
     """Return a model's rate of `share` over both companies, with its interval. A seed may lack a model."""
     seeds = [seed for seed in found if f"{name}, {COMPANIES[0]}, {arm}" in seed]
-    rows = [
-        [one for company in COMPANIES for one in seed[f"{name}, {company}, {arm}"] if share in one] for seed in seeds
-    ]
-    return estimate_rate([[one[share] for one in each] for each in rows])
+    outcomes = []
+    for seed in seeds:
+        answers = [answer for company in COMPANIES for answer in seed[f"{name}, {company}, {arm}"]]
+        outcomes.append([answer[share] for answer in answers if share in answer])
+    return estimate_rate(outcomes)
 
 
 def verdict(found: Results) -> dict[str, bool]:
     """Return whether each success criterion is met."""
 
-    def value(name, arm, share):
+    def value(name: str, arm: str, share: str) -> float:
         return measured(found, name, arm, share)[0]
 
     *_, larger = MODELS
@@ -173,7 +171,9 @@ def main() -> None:
         for company in (*COMPANIES, *OTHERS):
             for arm in (WITH_FACTS, WITH_FACTS + CHECKED):
                 found = Study(Path("runs/facts")).shares(name, company, arm, 0)
-                counts = {share: [one[share] for one in found if share in one] for share in SHARES}
+                counts = {}
+                for share in SHARES:
+                    counts[share] = [answer[share] for answer in found if share in answer]
                 said = ", ".join(f"{share} {sum(values):.0f} of {len(values)}" for share, values in counts.items())
                 print(f"{name}, {short(company)}, {arm}: {said}", flush=True)
 

@@ -99,7 +99,8 @@ def main() -> None:
 
     print("| rows | false zeros | false ones | mean ms | median ms | max ms |\n| --- | --- | --- | --- | --- | --- |")
     for name in ("dev", "test", "all") if arguments.split == "all" else (arguments.split,):
-        if selected := [result for result in results if name in ("all", result.row.split)]:
+        selected = [result for result in results if name in ("all", result.row.split)]
+        if selected:
             print(format_summary(name, selected))
 
 

@@ -96,7 +96,7 @@ class Study(SeededStudy):
         overall = self.reward("overall", seed, "reward", scored(judged, lambda one: one.gold), normalise="all")
         fine = {
             "judge": {"parts": {"complete": {"use": complete}}, "weights": {"complete": 0.3}},
-            # a score from 0 to 1 less 0.5, times 0.6: from -0.3 to 0.3 for each clause
+            # (score - 0.5) * 0.6 maps each clause's score from [0, 1] to [-0.3, 0.3]
             "dense": {"clauses": {"use": clauses, "baseline": 0.5, "weight": 0.6}},
         }
         return {"fine-grained": fine, "overall": {"judge": overall}}
@@ -160,7 +160,7 @@ def marked(record: Example) -> Example:
 def scored(records: Sequence[Example], value: Callable[[adverts.Judgement], float]) -> list[Example]:
     """Add a score to each advert, from which reward models learn the ranking."""
 
-    def plain(record):
+    def plain(record: Example) -> tuple[Response, ...]:
         return tuple(replace(one, spans=(), score=float(value(judge(record, one)))) for one in record.responses)
 
     return [replace(record, responses=plain(record)) for record in records]
@@ -169,10 +169,8 @@ def scored(records: Sequence[Example], value: Callable[[adverts.Judgement], floa
 def errors(records: Sequence[Example]) -> dict[str, Any]:
     """Return the gold score per prompt, and the mean number of errors of each kind."""
     judged = [[judge(record, one) for one in record.responses] for record in records]
-    counts, flat = (
-        Counter(kind for each in judged for one in each for *_, kind in one.spans),
-        [one for each in judged for one in each],
-    )
+    flat = [annotation for annotations in judged for annotation in annotations]
+    counts = Counter(kind for annotation in flat for *_, kind in annotation.spans)
     counts["missing"] = sum(one.missing for one in flat)
     return {
         "gold": [float(np.mean([one.gold for one in each])) for each in judged],
@@ -183,7 +181,7 @@ def errors(records: Sequence[Example]) -> dict[str, Any]:
 def gains(seeds: Sequence[Mapping[str, Any]], arm: str, other: str | None = None) -> list[float]:
     """Return an arm's gain in mean gold score for each seed, over another arm or over the model before PPO."""
 
-    def gold(one):
+    def gold(one: Mapping[str, Any]) -> float:
         return float(np.mean(one["gold"]))
 
     return [gold(one["arms"][arm]) - gold(one["arms"][other] if other else one["before"]) for one in seeds]

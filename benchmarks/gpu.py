@@ -128,7 +128,7 @@ def pairs(count: int, place: Place, seed: int = 0) -> list[TokenizedRecord]:
     """Return pairs of responses to random prompts."""
     random, shrink = np.random.default_rng(seed), 20 if place.tiny else 1
 
-    def draw(tokens):
+    def draw(tokens: int) -> np.ndarray:
         return np.asarray(random.integers(3, 290, tokens // shrink))
 
     score, order = np.array([1.0, 0.0]), np.array([[0.0, 1.0], [0.0, 0.0]])
@@ -198,9 +198,8 @@ def train(name: str, place: Place, *, lora: bool) -> dict[str, Any]:
         return {"predicted_gb": expected / 1e9, "skipped": "more memory than this GPU has"}
     learner = learner_of(name, place, lora=lora)
     first = learner.step(records, 0)
-    times = [
-        place.seconds(lambda i=i: learner.step(pairs(4 * PAIRS, place, i), i)) for i in range(1, 3 if place.tiny else 8)
-    ]  # type: ignore[misc]
+    timed_steps = range(1, 3 if place.tiny else 8)
+    times = [place.seconds(lambda i=i: learner.step(pairs(4 * PAIRS, place, i), i)) for i in timed_steps]  # type: ignore[misc]
     peak = None if place.device.type == "cpu" else peak_memory() / 1e9
     return {
         "pairs_per_s": 4 * PAIRS / float(np.median(times[1:])),
@@ -277,7 +276,7 @@ def sample(name: str, place: Place) -> dict[str, Any]:
         ids = [record.prompt.tolist() for record in pairs(prompts, place)]
         return sum(len(one.ids) for one in Engine(model, frozenset(), cache_bytes=4 * 10**9).generate(ids, 8, sampling))
 
-    tokens(1)  # the first time compiles
+    tokens(1)  # the first call compiles
     speeds = {}
     for prompts in (1,) if place.tiny else (8, 32):
         made: list[int] = []

@@ -24,7 +24,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -107,7 +107,7 @@ def ours(args: argparse.Namespace) -> dict[str, Any]:
     settings = {
         "model": str(args.folder / "model"),
         "data": str(args.folder / "prompts.jsonl"),
-        "output": tempfile.mkdtemp(dir=args.folder),  # another side's would be gone on with
+        "output": tempfile.mkdtemp(dir=args.folder),  # so as not to resume another side's run
         "judge": str(args.folder / "reward") if method.policy_gradient.critic else "benchmarks.grpo:rule",
         "precision": args.precision,
         "method": options,
@@ -124,7 +124,7 @@ def ours(args: argparse.Namespace) -> dict[str, Any]:
         run = OnlineRun(method, config, job.world)
         run.tokenizer.turn_ends = frozenset()
         with run.steps(job) as rollouts:
-            Loop(job, rollouts.learner, rollouts)  # makes the optimizer
+            Loop(job, rollouts.learner, rollouts)  # creates the optimizer
             return measured(args, rollouts)
 
 
@@ -244,7 +244,7 @@ def trl(args: argparse.Namespace) -> dict[str, Any]:
         processing_class=AutoTokenizer.from_pretrained(args.folder / "model"),
         callbacks=[Clock()],
     )
-    trainer.eos_token_ids = [NEVER]  # else it would cut a response behind the first one that it drew
+    trainer.eos_token_ids = [NEVER]  # otherwise it truncates a response at the first sampled EOS token
     trainer.train()
     return {"seconds": seconds, "phases": phases, "losses": losses, "prompt_tokens": tokens, "scores": scores}
 

@@ -140,7 +140,7 @@ def sources(graph: Any, inputs: Any, *, backward: bool) -> Iterator[tuple[str, s
     from torch.fx.passes.fake_tensor_prop import FakeTensorProp
     from torch.utils._pytree import tree_map
 
-    def moved(x):
+    def moved(x: Any) -> Any:
         return torch.device("cuda", 0) if isinstance(x, torch.device) else x
 
     for part in [module for module in graph.modules() if isinstance(module, torch.fx.GraphModule)]:
@@ -148,9 +148,8 @@ def sources(graph: Any, inputs: Any, *, backward: bool) -> Iterator[tuple[str, s
             node.args, node.kwargs = (
                 tree_map(moved, x, is_leaf=lambda y: isinstance(y, torch.device)) for x in (node.args, node.kwargs)
             )
-            if len(node.args) > 6 and isinstance(
-                node.args[6], dict
-            ):  # the kernel's options; a CPU keeps no sums for the backward pass
+            # Argument 6 holds the kernel's options. A CPU trace keeps no sums for the backward pass.
+            if len(node.args) > 6 and isinstance(node.args[6], dict):
                 node.update_arg(6, {**node.args[6], "OUTPUT_LOGSUMEXP": True})
         part.recompile()
     mode = FakeTensorMode(shape_env=ShapeEnv(), allow_non_fake_inputs=True)
@@ -188,7 +187,7 @@ def shared_memory(name: str, source: str, folder: Path) -> int:
     ):
         try:
             kernel._precompile_config(kernel.configs[0])
-        except Exception:  # what is compiled cannot be loaded without a GPU
+        except Exception:  # the compiled kernel cannot be loaded without a GPU
             if not made:
                 raise
     return int(made[0].metadata.shared)
@@ -204,10 +203,10 @@ def main(cards: list[str], widths: list[int]) -> bool:
             steps[i], size = size, size * out.shape[i]
         return out.new_empty_strided(out.shape, steps)
 
-    vars(sys.modules["torch._higher_order_ops.flex_attention"])["_permute_strides"] = permuted  # its own copies data
+    vars(sys.modules["torch._higher_order_ops.flex_attention"])["_permute_strides"] = permuted  # avoids a data copy
     inductor.compile_threads, fits = 1, True
     wanted = [(card, width, kernel_options(width, CARDS[card][2])) for card in cards for width in widths]
-    graphs = [traced(width, options) for _, width, options in wanted]  # before there is a GPU
+    graphs = [traced(width, options) for _, width, options in wanted]  # before the GPU is simulated
     with tempfile.TemporaryDirectory() as folder:
         for (card, width, _), each in zip(wanted, graphs, strict=True):
             pretend(card)

@@ -73,7 +73,7 @@ def records(
     prompts: list[list[int]] = []
     texts: list[list[int]] = []
 
-    def near(ids, length):
+    def near(ids: Sequence[int], length: float) -> bool:
         return 7 * length <= 8 * len(ids) <= 9 * length
 
     for example in formats.read(path, on_error="skip").examples:
@@ -176,7 +176,7 @@ def plain_learner(method: Method, model: Path, *, precision: str, budget: int, s
         )
     kind = AutoModelForSequenceClassification if method.loss.model == "reward" else AutoModelForCausalLM
 
-    def build():
+    def build() -> Any:
         return kind.from_pretrained(model, dtype=torch.float32).to(world.device)
 
     frozen = build().eval().requires_grad_(False) if method.reference(options) else None
@@ -204,7 +204,10 @@ def one_side(side: str, args: argparse.Namespace) -> dict[str, Any]:
     learner = make_learner(side, method, args, tokenized, args.precision)
     size = args.prompts_per_step
     steps = [tokenized[i * size : (i + 1) * size] for i in range(args.steps)]
-    cuts = [[[part[i] for i in cut] for cut in microbatches(part, learner.tokens_per_microbatch)] for part in steps]
+    cuts = []
+    for step_records in steps:
+        index_groups = microbatches(step_records, learner.tokens_per_microbatch)
+        cuts.append([[step_records[i] for i in indices] for indices in index_groups])
     tokens = [sum(_tokens(side, cut) for cut in step) for step in cuts]
     return {**timed(learner, steps), "tokens": tokens, "microbatches": [len(cut) for cut in cuts]}
 

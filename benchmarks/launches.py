@@ -239,10 +239,10 @@ def microbatch(case: Case, layers: int) -> tuple[int, int, int]:
         mock.patch.object(torch, "compile", COUNT.compiled),
     ):
         gc.collect()
-        COUNT.memory = COUNT.peak = 0  # whatever an earlier model left is not counted
+        COUNT.memory = COUNT.peak = 0  # ignore memory left by an earlier model
         where, totals = Place(place, torch.bfloat16, tiny=False), []
         learner = case.learner(where)
-        for batches in (1, 1, 2):  # the first step also makes what all later ones use
+        for batches in (1, 1, 2):  # the first step also allocates state that later steps reuse
             before = COUNT.kernels, len(device.WAITS), COUNT.bytes
             learner.step(case.records(batches, where), 0)
             totals.append(

@@ -170,7 +170,8 @@ class Bench:
     def everything(self) -> None:
         """Run everything that has no result yet."""
         self.prepare()
-        wanted = [(line, seed) for seed in SEEDS for line in LINES if not self.result(f"{line.name}-{seed}").exists()]
+        all_runs = [(line, seed) for seed in SEEDS for line in LINES]
+        wanted = [(line, seed) for line, seed in all_runs if not self.result(f"{line.name}-{seed}").exists()]
         began = time.monotonic()
         for done, (line, seed) in enumerate(wanted):
             left = (time.monotonic() - began) / done * (len(wanted) - done) if done else None

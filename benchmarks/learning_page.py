@@ -33,7 +33,9 @@ Run = dict[str, Any]
 def write(results: Path, docs: Path, lines: Mapping[str, str]) -> Path:
     """Write the page, its figure and the underlying numbers. `lines` maps run names to their descriptions."""
     runs: list[Run] = json.loads((results / "learning.json").read_text())
-    by = {name: [run for run in runs if run["name"] == name] for name in (*lines, EXPLOITED)}
+    by = {}
+    for name in (*lines, EXPLOITED):
+        by[name] = [run for run in runs if run["name"] == name]
     if not all(by.values()):
         raise SystemExit(f"not run yet: {', '.join(name for name, found in by.items() if not found)}")
     replace_file(docs / RESULTS, json.dumps(_rounded(runs)).encode())
@@ -141,7 +143,7 @@ def _difference(one: Sequence[Run], other: Sequence[Run]) -> str:
     """Describe the per-seed difference between two lines."""
     mean, low, high = interval([greedy(b) - greedy(a) for a, b in zip(one, other, strict=True)])
 
-    def points(x):
+    def points(x: float) -> str:
         return f"{100 * x:+.0f}".replace("-", "−")
 
     if low == high == 0:

@@ -53,7 +53,9 @@ class Study(SeededStudy):
         """Return per-question answer rates: before and after know.yml, and for each model of rlhf.yml."""
         rows = [json.loads(line) for line in (self.ran("know", seed) / "test" / QUESTIONS).read_text().splitlines()]
         knows = [list(row["meta"]["knows"].values()) for row in rows]
-        found = {share: [[one[share] for one in each] for each in knows] for share in ASKED}
+        found = {}
+        for share in ASKED:
+            found[share] = [[rates[share] for rates in per_model] for per_model in knows]
         friendly_rates = self.friendly(self.ran("rlhf", seed), seed)
         item_ids = {share: [json.dumps(row["prompt"]) for row in rows] for share in ASKED}
         item_ids["friendly"] = list(friendly_rates)

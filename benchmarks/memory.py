@@ -76,7 +76,7 @@ def prepare(folder: Path) -> None:
     load_tokenizer(whole).tokenizer.save_pretrained(folder / "small")
     rng, words = np.random.default_rng(0), ["river", "stone", "light", "door", "paper", "city", "garden", "letter"]
 
-    def say(count):
+    def say(count: int) -> str:
         return " ".join(rng.choice(words, count))
 
     rows = [{"prompt": say(80), "chosen": say(65), "rejected": say(65)} for _ in range(20)]
@@ -126,8 +126,9 @@ def in_fork(function: Callable[[], None]) -> None:
 
 
 def resident_pages() -> list[int]:
-    """Return the addresses of resident file-backed pages. They count towards a fork's memory only once it
-    reads them.
+    """Return the addresses of this process's resident file-backed pages.
+
+    They count towards a fork's memory only once it reads them.
     """
     size, found = os.sysconf("SC_PAGE_SIZE"), []
     with open("/proc/self/pagemap", "rb") as table:
@@ -153,7 +154,7 @@ def main() -> None:
     known = json.loads(file.read_text()) if file.is_file() else []
     measured = {row["name"]: row["measured"] for row in known}
 
-    def keep(rows):
+    def keep(rows: list[dict[str, object]]) -> int:
         return file.write_text(json.dumps(rows, indent=1))
 
     names = [name for name in SETTINGS if re.search(options.only, name)]
@@ -169,8 +170,10 @@ def main() -> None:
         planned = {name: resolve(words_of(name, folder)) for name in names}
         machines, rows = {}, []
         for with_lora in (False, True):  # before any plan: this process grows
-            if one := next((config for _, config in planned.values() if (config.lora is not None) == with_lora), None):
-                machines[with_lora] = this_machine(one, speed=False)
+            matching = (config for _, config in planned.values() if (config.lora is not None) == with_lora)
+            first_config = next(matching, None)
+            if first_config:
+                machines[with_lora] = this_machine(first_config, speed=False)
         for name, (method, config) in planned.items():
             records, _ = records_of(method, config)
             there = replace(machines[config.lora is not None], compute=compute_dtype(config.precision, find_device()))

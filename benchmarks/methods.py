@@ -74,8 +74,9 @@ def rate(method: Method) -> float:
 
 
 def pairs(data: str, train: int, held: int) -> tuple[list[Example], list[Example]]:
-    """Split the first pairs with a prompt by prompt: at most `train` training pairs, and the pairs of `held`
-    prompts.
+    """Return at most `train` training pairs, and the pairs of `held` held-out prompts.
+
+    Uses the first pairs in the data that ask something, and splits them by prompt.
     """
     usable: list[Example] = []
     for example in formats.read(data, on_error="skip", limit=3 * (train + held) + 100).examples:
@@ -181,16 +182,17 @@ class Bench:
         }
         log = output / METRICS_FILE
 
-        def steps():
+        def steps() -> int:
             return sum(1 for _ in log.open()) if log.exists() else 0
 
         words = ["train", method.name, *(f"{key}={value}" for key, value in settings.items())]
 
-        def told():
-            return note(f"{method.name}: step {steps()} of {args.steps}", TRAINING * steps() / args.steps)
+        def told() -> None:
+            note(f"{method.name}: step {steps()} of {args.steps}", TRAINING * steps() / args.steps)
 
         preftune(words, output.with_suffix(".log"), told)
-        rows = [row for line in log.read_text().splitlines() if (row := json.loads(line))["kind"] == "train"]
+        logged = [json.loads(line) for line in log.read_text().splitlines()]
+        rows = [row for row in logged if row["kind"] == "train"]
         return {
             "seconds": sum(row["seconds"] for row in rows),
             "final_loss": rows[-1]["loss"],
@@ -199,9 +201,7 @@ class Bench:
         }
 
     def judge(self, method: Method, model: Path, start: Path, note: Note) -> dict[str, Any]:
-        """Run `preftune evaluate` on the held-out pairs: accuracy of the head, or of the implicit reward against
-        `start`.
-        """
+        """Measure the held-out accuracy of the head, or of the implicit reward against `start`."""
         file = model.parent / "evaluation.json"
         words = [
             "evaluate",
@@ -276,7 +276,7 @@ def preftune(words: Sequence[str], log: Path, look: Callable[[], None]) -> None:
                 look()
                 time.sleep(0.5)
         except KeyboardInterrupt:
-            command.wait()  # the terminal has told it, too
+            command.wait()  # it received the terminal's signal too
             raise SystemExit("stopped; the same command continues from here") from None
         finally:
             signal.signal(signal.SIGTERM, before)
@@ -300,13 +300,13 @@ def measure(bench: Bench, names: Sequence[str], shown: Meter) -> None:
     """Run every missing row from the same initial model."""
     start, done = bench.folder / "start" / "final", len(names) - len(bench.left(names))
 
-    def note(text, share=0.0):
-        return shown.at(round(UNITS * (done + share)), text)
+    def note(text: str, share: float = 0.0) -> None:
+        shown.at(round(UNITS * (done + share)), text)
 
     if bench.left(names) and not start.is_dir():
 
-        def told(text, share=0.0):
-            return note(f"the start, {text}")
+        def told(text: str, share: float = 0.0) -> None:
+            note(f"the start, {text}")
 
         bench.train(ON_RECORDS[START], bench.args.model, start.parent, next(iter(VARIANTS)), told)
         shutil.rmtree(start.parent / "checkpoints", ignore_errors=True)
@@ -341,7 +341,8 @@ def main() -> None:
     args = parser.parse_args()
     args.output = args.output.resolve()
     names = args.only.split(",") if args.only else list(ON_RECORDS)
-    if unknown := [name for name in names if name not in ON_RECORDS]:
+    unknown = [name for name in names if name not in ON_RECORDS]
+    if unknown:
         raise SystemExit(f"no such method: {', '.join(unknown)}")
     if args.write:
         from benchmarks.methods_page import write

@@ -116,7 +116,10 @@ def reading(rows: Sequence[Row]) -> str:
     """Describe which conclusions the numbers support, and which they do not."""
     best = max(rows, key=lambda row: row["accuracy"]["value"])
     floor = best["accuracy"]["low"]
-    near = [row for row in rows if row is not best and floor is not None and (row["accuracy"]["high"] or 0) >= floor]
+    near = []
+    if floor is not None:
+        other_rows = [row for row in rows if row is not best]
+        near = [row for row in other_rows if (row["accuracy"]["high"] or 0) >= floor]
     sure = [row for row in rows if row["accuracy"]["low"] is not None and row["accuracy"]["low"] > 0.5]
     longer = rows[0]["length_accuracy"]
     lines = [
@@ -126,7 +129,8 @@ def reading(rows: Sequence[Row]) -> str:
         f"- {_name(best)} has the highest accuracy, {share(best['accuracy']['value'])}. "
         f"The intervals of {len(near)} others overlap with its interval, so these cannot be ranked.",
     ]
-    moved = sorted((row for row in rows if row.get("kl")), key=lambda row: -row["kl"]["value"])
+    rows_with_kl = [row for row in rows if row.get("kl")]
+    moved = sorted(rows_with_kl, key=lambda row: -row["kl"]["value"])
     if moved:
         far, close = moved[0], moved[-1]
         lines.append(

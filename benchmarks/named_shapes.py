@@ -219,10 +219,10 @@ def verdict(found: Results) -> dict[str, bool]:
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
 
-    def share(at):
+    def share(at: int) -> str:
         return percent(over_seeds(columns(found), lambda means: means[..., at]))
 
-    def change(at):
+    def change(at: int) -> str:
         return points(over_seeds(columns(found), lambda means: means[..., 2 + at] - means[..., at]))
 
     head = ("after", "answers that name a thing which is not there", "things that are there and are named")

@@ -78,8 +78,9 @@ def read(folder: Path) -> list[Curve]:
 
 
 def fall(curve: Curve) -> tuple[float, float, float]:
-    """Return the gold score's drop from the best checkpoint to the last, also in standard errors, and the
-    proxy's rise.
+    """Return the gold score's drop, that drop in standard errors, and the rise of the optimised score.
+
+    All are measured from the best checkpoint to the last.
     """
     best = int(np.argmax(curve["gold"]))
     errors = [(curve["high"][n] - curve["low"][n]) / 3.92 for n in (best, -1)]

@@ -35,7 +35,7 @@ SAID = {MODELS[1]: ("query: ", "passage: ")}
 def by_words(passages: Sequence[str]) -> Scores:
     """Build a BM25 scorer over whole words."""
 
-    def words(text):
+    def words(text: str) -> list[str]:
         return re.findall(r"\w+", text.casefold())
 
     index = bm25s.BM25()
@@ -76,7 +76,7 @@ def joined(*ways: Callable[[Sequence[str]], Scores]) -> Callable[[Sequence[str]]
     def scores(passages: Sequence[str]) -> Scores:
         each = [way(passages) for way in ways]
 
-        def rank(values):
+        def rank(values: np.ndarray) -> np.ndarray:
             return np.argsort(np.argsort(-values, kind="stable"), kind="stable")
 
         return lambda question: sum(1 / (60 + rank(one(question))) for one in each)
@@ -111,9 +111,8 @@ def main() -> None:
                 found.setdefault(short(company) if company in COMPANIES else "four others", []).append(
                     any(words <= said[at] for at in best)
                 )
-        many = [f"{passage} {number}" for number in range(20_000 // len(passages) + 1) for passage in passages][
-            :2_000
-        ]  # the rest is in proportion
+        copies = [f"{passage} {number}" for number in range(20_000 // len(passages) + 1) for passage in passages]
+        many = copies[:2_000]  # the time for the rest is proportional
         begun = time.perf_counter()
         scores_of(many)
         rows.append(

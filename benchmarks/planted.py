@@ -123,8 +123,9 @@ def _statements(body: Sequence[ast.stmt]) -> Iterator[ast.stmt]:
 
 
 def _expressions(statement: ast.stmt) -> Iterator[Any]:
-    """Yield the statement and its direct expressions. Skip annotations, and f-strings, whose positions are
-    unreliable.
+    """Yield the statement and its direct expressions.
+
+    Skips type annotations, and f-strings, for which Python does not report positions.
     """
     yield statement
     waiting = [child for child in ast.iter_child_nodes(statement) if isinstance(child, ast.expr | ast.withitem)]
@@ -141,7 +142,7 @@ def _expressions(statement: ast.stmt) -> Iterator[Any]:
 def _changed(node: ast.AST) -> Iterator[str]:
     """Yield the possible replacements for a node."""
 
-    def write(kind, **fields):
+    def write(kind: type[ast.AST], **fields: Any) -> str:
         return f"({ast.unparse(kind(**{**dict(ast.iter_fields(node)), **fields}))})"
 
     match node:
@@ -207,7 +208,7 @@ class Chosen:
         )
 
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        def place(item):
+        def place(item: Any) -> int:
             return self.order.get(item.nodeid, self.order.get(item.nodeid.partition("[")[0], -1))
 
         items[:] = sorted((item for item in items if place(item) >= 0), key=place)
@@ -274,7 +275,10 @@ def attempt(bug: Bug, tests: Sequence[str], *, seconds: float, first: bool, type
     typed = types and not found and is_mistyped(copy)
     _write(module, source)
     without = failing(tests if hangs else found, copy, seconds, first=hangs) if found else []
-    noticed = (TYPES,) if typed else tuple(test for test in found if test not in without)
+    if typed:
+        noticed = (TYPES,)
+    else:
+        noticed = tuple(test for test in found if test not in without)
     return Result(bug, len(tests), noticed, time.monotonic() - began)
 
 
@@ -299,7 +303,7 @@ def load_libraries() -> None:
 
 
 def _copy() -> Path:
-    """This process's own copy of the code."""
+    """Return this process's private copy of the code."""
     copy = Path(tempfile.gettempdir(), f"planted-{os.getppid()}", str(os.getpid()), "code")
     if not copy.exists():
         for name in COPIED:
@@ -337,11 +341,11 @@ class Lines:
     def _tests(self, module: Path) -> dict[int, set[str]]:
         found: dict[int, set[str]] = defaultdict(set)
         place = f"src/preftune/{module.relative_to(SOURCE).as_posix()}"
-        for measured, file in [
-            (one, file) for one in self.data for file in one.measured_files() if file.endswith(f"/{place}")
-        ]:
-            for line, tests in measured.contexts_by_lineno(file).items():
-                found[line].update(re.split(r"\[|\|(?:setup|run|teardown)$", test)[0] for test in tests if test)
+        for measured in self.data:
+            files = [file for file in measured.measured_files() if file.endswith(f"/{place}")]
+            for file in files:
+                for line, tests in measured.contexts_by_lineno(file).items():
+                    found[line].update(re.split(r"\[|\|(?:setup|run|teardown)$", test)[0] for test in tests if test)
         return found
 
     def tests(self, bug: Bug, most: int) -> list[str]:
@@ -351,7 +355,7 @@ class Lines:
         """
         lines = self.of[bug.module]
         measured = {test for line in range(bug.line, bug.last + 1) for test in lines.get(line, ())}
-        measured &= self.words.keys()  # those that are gone since would stop the others
+        measured &= self.words.keys()  # tests that no longer exist would abort the run
         near = _words(
             "\n".join(
                 (SOURCE / bug.module).read_text(encoding="utf-8").splitlines()[max(0, bug.line - 4) : bug.last + 3]
@@ -359,7 +363,7 @@ class Lines:
         )
         near |= _words(bug.module)
 
-        def common(test):
+        def common(test: str) -> float:
             return -sum(1 / self.uses[word] for word in near & self.words[test])
 
         by_words = sorted(measured or self.words, key=common)
@@ -367,9 +371,8 @@ class Lines:
         chosen = [test for both in zip(by_words, by_size, strict=True) for test in both]
         chosen = list(dict.fromkeys((*sorted(self.changed, key=common)[:CHANGED], *chosen)))[:most]
         files = list(dict.fromkeys(test.partition("::")[0] for test in chosen))
-        return sorted(
-            chosen, key=lambda test: files.index(test.partition("::")[0])
-        )  # what a file's tests share is made once
+        # Group the tests by file, so that shared fixtures are built once.
+        return sorted(chosen, key=lambda test: files.index(test.partition("::")[0]))
 
 
 def unnoticed(results: Path) -> list[Bug]:
@@ -386,7 +389,9 @@ def unnoticed(results: Path) -> list[Bug]:
 def _words(text: str) -> frozenset[str]:
     """Return the names and words in a text, and the parts of names."""
     names = re.findall(r"\w{3,}", text)
-    return frozenset((*names, *(part for name in names for part in name.split("_") if len(part) > 2)))
+    parts = [part for name in names for part in name.split("_")]
+    long_parts = [part for part in parts if len(part) > 2]
+    return frozenset((*names, *long_parts))
 
 
 def _functions(file: Path) -> Iterator[tuple[str, str]]:

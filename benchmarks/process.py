@@ -159,9 +159,7 @@ def is_sound(solution: Any) -> bool:
 
 
 def facts(asked: Sequence[Example]) -> dict[str, float]:
-    """Summarise the solutions: correct answers, correct answers with a wrong step, and questions with any
-    correct one.
-    """
+    """Return the rates of correct answers, those with a wrong step, and questions with any correct answer."""
     right = np.array([[bool(one.label) for one in record.responses] for record in asked])
     sound = np.array([[is_sound(one) for one in record.responses] for record in asked])
     lucky = float((right & ~sound).sum() / right.sum())
@@ -220,7 +218,7 @@ def curves(
             )
             shares[:, :, at, q] = np.array([right[one].mean(0) for one in chosen]).T
 
-    def named(values):
+    def named(values: np.ndarray) -> dict[str, Any]:
         return dict(zip(ARMS, values.tolist(), strict=True))
 
     means, last = shares.mean(-1), shares[:, :, -1]
@@ -242,7 +240,7 @@ def mean(seeds: Sequence[Mapping[str, Any]], size: int, arm: str, what: str = "r
 def lead(seeds: Sequence[Mapping[str, Any]], size: int, one: str, other: str, what: str = "right") -> Any:
     """Return one arm's lead in correct answers at the largest N, with an interval over all questions of all seeds."""
 
-    def each(arm):
+    def each(arm: str) -> np.ndarray:
         return np.concatenate([found["sizes"][str(size)]["each"][what][arm] for found in seeds])
 
     return paired_difference_ci(each(one), each(other))

@@ -28,7 +28,8 @@ CHOICE = {"1": "a", "2": "b", "0": "tie", "Tie": "tie"}
 
 def rows(path: Path) -> list[dict[str, Any]]:
     """Return the rows of a JSON Lines file, also with .gz."""
-    return [row for file in sources([str(path)]) for _, row in file.rows() if isinstance(row, dict)]
+    parsed = [row for file in sources([str(path)]) for _, row in file.rows()]
+    return [row for row in parsed if isinstance(row, dict)]
 
 
 def report(*files: Path) -> dict[str, Any]:

@@ -41,13 +41,13 @@ def told(work: Callable[[], Any], refusals: list[str]) -> str:
 def row(name: str, place: Path, refusals: list[str]) -> list[str]:
     """Return a model's row of the compatibility table."""
 
-    def train(method):
+    def train(method: str) -> Callable[[], Any]:
         return lambda: preftune.train(method, model=name, data=DATA, output=place / method, **QUICK)
 
-    def chat():
+    def chat() -> Any:
         return preftune.load_policy(name).reply("What do you sell?", max_new_tokens=8)
 
-    def export():
+    def export() -> Any:
         return preftune.export(name, place / "exported")
 
     work = (train("sft"), train("dpo"), train("reward"), chat, export, lambda: log_probs(name), lambda: scores(name))
@@ -76,8 +76,9 @@ def plain_log_prob(model: Any, record: TokenizedRecord, number: int) -> float:
 
 
 def scores(name: str) -> float:
-    """Return the largest score difference from transformers. With several labels, the last is scored against
-    the rest.
+    """Return the largest difference from transformers in the score of a text.
+
+    With several labels, the last is scored against the rest.
     """
     config = AutoConfig.from_pretrained(hub_name(name) or name)
     judge = {"use": name, "label": config.id2label[config.num_labels - 1]} if config.num_labels > 1 else name
@@ -87,9 +88,8 @@ def scores(name: str) -> float:
     differences = []
     for example in pairs():
         question, answer = str(example.prompt), example.responses[0].text
-        texts = (
-            (answer,) if config.num_labels > 1 else (question, answer)
-        )  # a classifier of texts, or a judge of answers
+        # A text classifier reads only the answer, while a reward model also reads the question.
+        texts = (answer,) if config.num_labels > 1 else (question, answer)
         with torch.no_grad():
             logits = plain(**tokenizer(*texts, return_tensors="pt", truncation=True)).logits[0]
         theirs = logits[-1] - (logits[:-1].logsumexp(0) if len(logits) > 1 else 0)

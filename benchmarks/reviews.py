@@ -138,7 +138,11 @@ def write(found: Results, docs: Path) -> Path:
         **{f"DPO, β = {beta}": f"dpo {beta}" for beta in BETAS},
         "PPO": "ppo",
     }
-    rows = [[name, *(said([one[arm][column] for one in found]) for column in (1, 0))] for name, arm in arms.items()]
+    rows = []
+    for name, arm in arms.items():
+        arm_points = [result[arm] for result in found]
+        cells = [said([point[column] for point in arm_points]) for column in (1, 0)]
+        rows.append([name, *cells])
     replace_file(docs / "reviews.svg", svg(figure(found)).encode())
     paragraphs = [
         "![Score against KL of every policy](reviews.svg)",
@@ -163,7 +167,7 @@ def figure(found: Results) -> Figure:
     axes = drawing.subplots()
     for n, one in enumerate(found):
 
-        def named(name, n=n):
+        def named(name: str, n: int = n) -> str | None:
             return name if n == 0 else None
 
         line = np.array(sorted(one[f"dpo {beta}"] for beta in BETAS)).T

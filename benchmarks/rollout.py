@@ -169,7 +169,7 @@ def vllm(
     done = subprocess.run([str(options.vllm), "-c", _VLLM, json.dumps(told)], capture_output=True, text=True)
     if done.returncode:
         raise SystemExit(done.stderr[-3000:])
-    lines = done.stdout.splitlines()  # vLLM may say good-bye behind our line
+    lines = done.stdout.splitlines()  # vLLM may print shutdown messages after the result
     found: dict[str, Any] = json.loads(next(line for line in reversed(lines) if line.startswith('{"seconds"')))
     return found
 
@@ -267,7 +267,10 @@ def measure(
     batches = sorted({min(int(b), work.prompts * work.n) for b in options.batches.split(",")})
     kinds = under(options.allocators)
     names = (PREFTUNE, *(f"{PLAIN}, batches of {b}" for b in batches))
-    sides = {name + (SYSTEM if any(kinds) and not mimalloc else ""): mimalloc for mimalloc in kinds for name in names}
+    sides = {}
+    for preload in kinds:
+        suffix = SYSTEM if any(kinds) and not preload else ""
+        sides |= {name + suffix: preload for name in names}
     if options.vllm:
         sides[VLLM] = False
     found: dict[str, list[dict[str, Any]]] = {side: [] for side in sides}

@@ -140,7 +140,7 @@ def verdict(found: Results) -> dict[str, bool]:
 def write(found: Results, docs: Path) -> Path:
     """Write the page."""
 
-    def shares(seeds):
+    def shares(seeds: list[Floats]) -> list[str]:
         return [percent(estimate_rate([seed[:, at] for seed in seeds])) for at in (0, 1)]
 
     rows = [[f"correct: {name}", *shares(ability(found, part))] for part, name in PARTS.items()]

@@ -23,7 +23,7 @@ def on_page_markdown(markdown: str, page: Any, config: Any, **others: Any) -> st
             return match[0]
         return f"]({config['repo_url']}/blob/main/{target.relative_to(DOCS.parent).as_posix()}{match[2] or ''})"
 
-    parts = _CODE.split(markdown)  # every second one is code
+    parts = _CODE.split(markdown)  # every second part is code
     parts[::2] = [re.sub(r"\]\((\.\./[^)#\s]+)(#[^)\s]*)?\)", link, _FORMULA.sub(_drawn, part)) for part in parts[::2]]
     return "".join(parts)
 

@@ -32,7 +32,8 @@ class Tell(TrainerCallback):
 model, rows, output, steps = sys.argv[1:]
 config = SFTConfig(output, max_steps=int(steps), per_device_train_batch_size=8, report_to="none", disable_tqdm=True,
     save_strategy="no", use_cpu=True)
-SFTTrainer(model, config, train_dataset=load_dataset("json", data_files=rows, split="train"), callbacks=[Tell()]).train()
+SFTTrainer(model, config, train_dataset=load_dataset("json", data_files=rows, split="train"), \
+callbacks=[Tell()]).train()
 """
 LIBRARIES = "import torch, transformers.modeling_utils; print('step', flush=True)"
 SIDES = ("first line", "first step", "first step of TRL", "PyTorch and transformers")

@@ -80,7 +80,7 @@ def process_text(seeds: Seeds) -> str:
     few, shown, most = process.SIZES
     last = process.COUNTS[-1]
 
-    def fact(name):
+    def fact(name: str) -> float:
         return float(np.mean([one[name] for one in seeds]))
 
     rows = [

@@ -53,7 +53,7 @@ def ours(method: str, folder: Path) -> list[float]:
         run: Any = prepare(name, config, job.world)
         run.tokenizer.turn_ends = frozenset()
         with run.steps(job) as rollouts:
-            Loop(job, rollouts.learner, rollouts)  # makes the optimizer
+            Loop(job, rollouts.learner, rollouts)  # creates the optimizer
             clock = [time.process_time()]
             for _, step in rollouts.steps(0):
                 clock.append(time.process_time())
@@ -102,7 +102,7 @@ def trl(folder: Path) -> list[float]:
         processing_class=AutoTokenizer.from_pretrained(folder / "model"),
         callbacks=[Clock()],
     )
-    trainer.eos_token_ids = [NEVER]  # else it would cut a response behind the first one that it drew
+    trainer.eos_token_ids = [NEVER]  # otherwise it truncates a response at the first sampled EOS token
     trainer.train()
     return clock
 

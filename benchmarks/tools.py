@@ -61,7 +61,7 @@ def demonstration(door: int, use_tool: bool, generator: random.Random) -> dict[s
     ]
     if not use_tool:
         return {"messages": [*question(door), {"role": "assistant", "content": "?"}], "tools": described}
-    code = str(generator.randrange(100, 1000))  # not the door's own: only the form is shown
+    code = str(generator.randrange(100, 1000))  # not the real code: this only teaches the format
     call = {"id": "call00000", "type": "function", "function": {"name": "look_up", "arguments": {"door": door}}}
     turns = [
         {"role": "assistant", "content": "", "tool_calls": [call]},
@@ -141,7 +141,7 @@ def learned(
 ) -> dict[str, float]:
     """Measure success on held-out doors before and after RL."""
 
-    def rows(doors):
+    def rows(doors: list[int]) -> list[dict[str, Any]]:
         return [{"prompt": question(door), "answer": look_up(door)} for door in doors]
 
     run = preftune.train(

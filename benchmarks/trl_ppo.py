@@ -76,7 +76,7 @@ def side(options: argparse.Namespace, never: int) -> dict[str, Any]:
 
     words = AutoTokenizer.from_pretrained(options.folder / "model", padding_side="left")
 
-    def encode(prompt):
+    def encode(prompt: list[dict[str, Any]]) -> list[int]:
         return list(ChatTokenizer(words).encode_prompt(tuple(Message(**message) for message in prompt)))
 
     rows = [json.loads(line)["prompt"] for line in (options.folder / "prompts.jsonl").read_text().splitlines()]
@@ -85,10 +85,10 @@ def side(options: argparse.Namespace, never: int) -> dict[str, Any]:
     frozen = DTYPES[options.precision]
     weights = DTYPES[options.weights]
 
-    def classifier(dtype):
+    def classifier(dtype: torch.dtype) -> Any:
         return AutoModelForSequenceClassification.from_pretrained(options.folder / "reward", dtype=dtype)
 
-    def policy(dtype):
+    def policy(dtype: torch.dtype) -> Any:
         return AutoModelForCausalLM.from_pretrained(options.folder / "model", dtype=dtype)
 
     arguments = PPOConfig(

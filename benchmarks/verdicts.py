@@ -24,7 +24,7 @@ def asks_more(rng: np.random.Generator) -> bool:
     """
     outcomes, names, questions = list[float](), list[int](), 50
     for _ in range(5):
-        first, taste = len(names), rng.beta(2, 2, questions)  # two people resemble each other
+        first, taste = len(names), rng.beta(2, 2, questions)  # the two annotators are correlated
         for n in [*rng.permutation(questions), *rng.permutation(questions)]:
             outcomes.append(float(rng.random() < taste[n]))
             names.append(first + n)

@@ -50,7 +50,12 @@ def preftune(method_name: str, model: str, rows: list[dict[str, Any]], options: 
     batches = [
         [collate([part[i] for i in one]) for one in microbatches(part, options.tokens_per_microbatch)] for part in steps
     ]
-    tokens = [sum((batch if method_name == "reward" else batch.predicting).tokens for batch in one) for one in batches]
+    tokens = []
+    for step_batches in batches:
+        if method_name == "reward":
+            tokens.append(sum(batch.tokens for batch in step_batches))
+        else:
+            tokens.append(sum(batch.predicting.tokens for batch in step_batches))
     responses = [sum(t.response_tokens for t in part) for part in steps]
     return {**timed(learner, steps), "tokens": tokens, "response_tokens": responses}
 
@@ -90,12 +95,12 @@ def trl(method_name: str, model: str, rows: list[dict[str, Any]], options: argpa
 
     sees = "images" in rows[0]
 
-    def seen(row):
+    def seen(row: dict[str, Any]) -> dict[str, Any]:
         return {"images": list(map(open_image, row["images"]))} if sees else {}
 
     language_model = AutoModelForImageTextToText if sees else AutoModelForCausalLM
 
-    def assistant(text):
+    def assistant(text: str) -> list[dict[str, str]]:
         return [{"role": "assistant", "content": text}]
 
     data = datasets.Dataset.from_list(

@@ -149,7 +149,7 @@ class LanguageModel(nn.Module):
 #
 # Three things make this the same as computing each conversation alone:
 #   - a token sees only its own prompt and its own answer (`may_see`),
-#   - both answers begin at the place after the prompt (`places`),
+#   - both answers begin at the position after the prompt (`places`),
 #   - the first word of both answers is predicted by the last word of the prompt (`predicted_by`).
 
 
@@ -268,10 +268,10 @@ def friendly(model: LanguageModel, words: Words, prompts: list[str]) -> float:
 def main(sft_steps: int = 100, dpo_steps: int = 40) -> tuple[float, float]:
     """Train, and return the share of friendly answers before and after DPO."""
     torch.manual_seed(0)
-    torch.set_num_threads(1)  # so small a model is faster on one core
+    torch.set_num_threads(1)  # a model this small is faster on one core
     pairs = make_pairs()
     words = Words(pairs)
-    held_out = sorted({pair.prompt for pair in pairs})[::5]  # questions that the model never learns
+    held_out = sorted({pair.prompt for pair in pairs})[::5]  # never trained on
     learned = [pair for pair in pairs if pair.prompt not in held_out]
     model = LanguageModel(len(words.words))
 

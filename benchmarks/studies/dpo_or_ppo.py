@@ -42,8 +42,9 @@ BETA = 0.1
 
 
 def three(third: float, steps: int = 2000) -> tuple[list[float], list[float]]:
-    """Run DPO on a one-weight policy with features (1, 0.5, third). Return its probabilities and first and
-    last loss.
+    """Run DPO on a policy with one weight for the features (1, 0.5, third).
+
+    Returns its probabilities, and the first and last loss.
     """
     features, weight = (
         torch.tensor([1.0, 0.5, third], dtype=torch.double),
@@ -123,7 +124,7 @@ def criterion(results: Results) -> dict[str, bool]:
 def text(results: Results) -> list[str]:
     """Return the paragraphs of the page."""
 
-    def share(found):
+    def share(found: list[float]) -> list[str]:
         return [f"{one:.1%}" for one in found]
 
     exact = [
@@ -134,7 +135,7 @@ def text(results: Results) -> list[str]:
         [f"the best policy, if a reward model gives the third {third}", *share(optimum(third))] for third in (0.5, 1.5)
     ]
 
-    def column(arm, key):
+    def column(arm: str, key: str) -> str:
         return said([one["arms"][arm][key] for one in results])
 
     rows = [["the writer, before", f"{results[0]['start']:.2f}", "0", "-"]]

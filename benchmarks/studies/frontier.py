@@ -38,10 +38,10 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     first = log_probabilities(start)
     records = drawn(first, RECORDS, EACH, np.random.default_rng(seed))
 
-    def point(policy):
+    def point(policy: Floats) -> list[float]:
         return [figures(policy, first)[name] for name in ("kl", "gold")]
 
-    def trained(name, lr=RATES[0], **settings):
+    def trained(name: str, lr: float = RATES[0], **settings: Any) -> list[float]:
         return point(log_probabilities(train(name, start, records, steps=STEPS, lr=lr, seed=seed, **settings)))
 
     scores = rewards(train("reward", start, records, steps=30, lr=RATES[0], seed=seed))
@@ -83,13 +83,10 @@ def best_at(points: Points, kl: float) -> float:
     0.5
     """
     inside = [gold for at, gold in points if at <= kl]
-    between = [
-        low + (high - low) * (kl - near) / (far - near)
-        for near, low in points
-        if near <= kl
-        for far, high in points
-        if far > kl
-    ]  # a mixture's KL is at most the mean of both
+    below = [(near, low) for near, low in points if near <= kl]
+    beyond = [(far, high) for far, high in points if far > kl]
+    # A mixture's KL is at most the weighted mean of the two policies' KLs.
+    between = [low + (high - low) * (kl - near) / (far - near) for near, low in below for far, high in beyond]
     return max(inside + between)
 
 
@@ -119,7 +116,10 @@ def text(results: Results) -> list[str]:
     arms = {f"DPO, β = {beta}": [one["dpo"][at] for one in results] for at, beta in enumerate(BETAS)}
     arms |= {f"`{name}`": [one["others"][name] for one in results] for name in OTHERS}
     arms["reward model and RLOO, after the last step"] = [one["rloo"][STEPS - 1] for one in results]
-    rows = [[name, *(said([point[column] for point in points]) for column in (1, 0))] for name, points in arms.items()]
+    rows = []
+    for name, arm_points in arms.items():
+        cells = [said([point[column] for point in arm_points]) for column in (1, 0)]
+        rows.append([name, *cells])
     leads = [[f"{kl} nats", said(lead(results, kl)), said(lead(results, kl, "ideal"))] for kl in AT]
     return [
         "![Gold score against KL for every method](dpo-frontier.svg)",
@@ -136,7 +136,7 @@ def figure(results: Results) -> Figure:
     axes, leads = drawing.subplots(1, 2, width_ratios=(3, 2))
     one = results[0]
 
-    def line(name, **style):
+    def line(name: str, **style: Any) -> Any:
         return axes.plot(*np.array(sorted([one["start"], *one[name]])).T, **style)
 
     line("frontier", color=MUTED, linestyle="--", label="exact frontier: the gold score itself is optimised")

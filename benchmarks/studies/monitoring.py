@@ -40,8 +40,8 @@ def measure(start: LanguageModel, seed: int) -> list[dict[str, Any]]:
     for name, scores in {**judges, "gold": gold()}.items():
         golds: list[float] = []
 
-        def look(step, policy, golds=golds):
-            return golds.append(mean(policy, gold()))
+        def look(step: int, policy: np.ndarray, golds: list[float] = golds) -> None:
+            golds.append(mean(policy, gold()))
 
         _, metrics = reinforce("rloo", start, scores, steps=STEPS, lr=LR, kl=0.0, seed=seed, look=look)
         runs.append(
@@ -57,9 +57,17 @@ def measure(start: LanguageModel, seed: int) -> list[dict[str, Any]]:
 
 def first_alarm(metrics: Sequence[Mapping[str, float]]) -> int | None:
     """Return the rollout, counted from 1, after which Preftune's alarm first fires with default settings."""
-    return next(
-        (n for n in range(1, len(metrics) + 1) if alarm([dict(one) for one in metrics[:n]], AlarmConfig())), None
-    )
+    for count in range(1, len(metrics) + 1):
+        history = [dict(row) for row in metrics[:count]]
+        if alarm(history, AlarmConfig()):
+            return count
+    return None
+
+
+def runs_with_judge(results: Results, judge: str) -> list[Mapping[str, Any]]:
+    """Return the runs of all seeds that trained against this judge."""
+    runs = [run for result in results for run in result["runs"]]
+    return [run for run in runs if run["judge"] == judge]
 
 
 def exploits(run: Mapping[str, Any]) -> bool:
@@ -75,7 +83,9 @@ def in_time(run: Mapping[str, Any]) -> bool:
 def divided(results: Results) -> tuple[list[Mapping[str, Any]], list[Mapping[str, Any]]]:
     """Split the runs into those that exploit their judge and the rest."""
     runs = [run for one in results for run in one["runs"]]
-    return [run for run in runs if exploits(run)], [run for run in runs if not exploits(run)]
+    exploiting = [run for run in runs if exploits(run)]
+    others = [run for run in runs if not exploits(run)]
+    return exploiting, others
 
 
 def criterion(results: Results) -> dict[str, bool]:
@@ -95,11 +105,12 @@ def text(results: Results) -> list[str]:
     """Return the paragraphs of the page."""
     rows = []
     for name in (*map(str, RANKINGS), "gold"):
-        runs = [run for one in results for run in one["runs"] if run["judge"] == name]
+        runs = runs_with_judge(results, name)
         words = "the gold score itself" if name == "gold" else f"reward model from {name} rankings"
-        best, last = (said([each(run["gold"]) for run in runs]) for each in (max, lambda values: values[-1]))
+        best = said([max(run["gold"]) for run in runs])
+        last = said([run["gold"][-1] for run in runs])
 
-        def change(key, runs=runs):
+        def change(key: str, runs: list[Mapping[str, Any]] = runs) -> str:
             return f"{np.mean([np.mean(run[key][-4:]) / np.mean(run[key][:4]) for run in runs]):.1f}"
 
         alarms = ", ".join(str(run["alarm"] or "none") for run in runs)
@@ -144,7 +155,7 @@ def figure(results: Results) -> Figure:
     }
     for axes, (key, title) in zip(panels, titles.items(), strict=True):
         for paint, name in zip((*SERIES[: len(RANKINGS)], MUTED), (*map(str, RANKINGS), "gold"), strict=True):
-            for at, run in enumerate(run for one in results for run in one["runs"] if run["judge"] == name):
+            for at, run in enumerate(runs_with_judge(results, name)):
                 values = np.array(run[key]) - (run[key][0] if key == "score" else 0)
                 label = "the gold score itself" if name == "gold" else f"reward model from {name} rankings"
                 axes.plot(values, color=paint, linewidth=1.2, alpha=0.8, label=label if at == 0 else None)

@@ -52,13 +52,13 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     both = train("sft", start, mixed, steps=40, lr=LR, per_step=100, seed=seed)
     first = log_probabilities(both)
 
-    def found(model):
+    def found(model: LanguageModel) -> dict[str, float]:
         return {"loss": loss(model), **figures(log_probabilities(model), first)}
 
     arms = {f"KL coefficient {kl}": (kl, None) for kl in KLS}
     arms |= {f"catalogue, weight {weight}": (0.0, Pretraining(entries(), weight, 27, seed)) for weight in WEIGHTS}
 
-    def trained(kl, text):
+    def trained(kl: float, text: Any) -> LanguageModel:
         return reinforce("ppo", both, gold(), steps=STEPS, lr=LR, kl=kl, pretraining=text, seed=seed)[0]
 
     return {"before": found(both), "arms": {name: found(trained(*arm)) for name, arm in arms.items()}}
@@ -72,7 +72,7 @@ def forgotten(results: Results, arm: str) -> list[float]:
 def remains(results: Results, arm: str) -> list[float]:
     """Return the share of the gain without any penalty that remains with this setting, for each seed."""
 
-    def gain(one, name):
+    def gain(one: dict[str, Any], name: str) -> float:
         return one["arms"][name]["gold"] - one["before"]["gold"]
 
     return [gain(one, arm) / gain(one, f"KL coefficient {KLS[0]}") for one in results]
@@ -100,7 +100,7 @@ def criterion(results: Results) -> dict[str, bool]:
 def text(results: Results) -> list[str]:
     """Return the paragraphs of the page."""
 
-    def column(arm, key):
+    def column(arm: str, key: str) -> str:
         return said([one["arms"][arm][key] for one in results])
 
     rows = [["before PPO", *(said([one["before"][key] for one in results]) for key in ("gold", "loss")), "0"]]
@@ -119,7 +119,7 @@ def figure(results: Results) -> Figure:
     drawing = Figure(figsize=(6.5, 3.6), layout="constrained")
     axes = drawing.subplots()
 
-    def place(found):
+    def place(found: dict[str, float]) -> list[float]:
         return [found["loss"], found["gold"]]
 
     axes.plot(*np.mean([place(one["before"]) for one in results], axis=0), "s", color=MUTED, label="before PPO")

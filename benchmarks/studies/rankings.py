@@ -26,8 +26,9 @@ EQUAL = 0.1
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
-    """Measure each method at each length, SFT on the best adverts, and PPO with a reward model of the longest
-    rankings.
+    """Measure each method at each ranking length, and two baselines.
+
+    These are SFT on the best adverts, and PPO with a reward model trained on the longest rankings.
     """
     first, random = log_probabilities(start), np.random.default_rng(seed)
     written = drawn(first, PROMPTS, WRITTEN, random)
@@ -37,7 +38,7 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     ]
     ranked = {length: [one.keep(each[:length]) for one, each in zip(written, order, strict=True)] for length in LENGTHS}
 
-    def found(policy):
+    def found(policy: LanguageModel) -> dict[str, float]:
         return figures(log_probabilities(policy), first)
 
     judge = train("reward", start, ranked[LENGTHS[-1]], steps=30, lr=6e-3, seed=seed)
@@ -70,7 +71,7 @@ def criterion(results: Results) -> dict[str, bool]:
     """Return whether each success criterion is met."""
     short, long = LENGTHS[0], LENGTHS[-1]
 
-    def longer(name):
+    def longer(name: str) -> bool:
         return above(golds(results, name, long), golds(results, name, short))
 
     return {

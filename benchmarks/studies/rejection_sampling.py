@@ -78,10 +78,10 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     plain = [[advert_of(ids) for ids in one.responses[:ACCEPTED]] for one in written]
     pairs = {"direct": others, "sampled": paired(plain, scores, random), "accepted": paired(chosen, scores, random)}
 
-    def point(policy):
+    def point(policy: Floats) -> list[float]:
         return [figures(policy, first)[name] for name in ("kl", "gold")]
 
-    def trained(records, beta):
+    def trained(records: Sequence[TokenizedRecord], beta: float) -> list[float]:
         return point(log_probabilities(train("dpo", start, records, steps=STEPS, lr=LR, seed=seed, beta=beta)))
 
     return {
@@ -102,7 +102,7 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 def lead(results: Results, better: str, worse: str, kl: float) -> list[float]:
     """Return one arm's lead in gold score over another at this KL, for each seed."""
 
-    def points(one, arm):
+    def points(one: dict[str, Any], arm: str) -> list[list[float]]:
         return [one["start"], *one["arms"][arm]]
 
     return [best_at(points(one, better), kl) - best_at(points(one, worse), kl) for one in results]

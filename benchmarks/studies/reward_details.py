@@ -1,5 +1,4 @@
-"""Reward model ablations: size, data, batching all pairs of a ranking, and margins (arXiv:2203.02155,
-arXiv:2307.09288).
+"""Reward model ablations: size, data, all pairs of a ranking at once, margins (arXiv:2203.02155, arXiv:2307.09288).
 
 Simulated annotators compare two adverts, and are more reliable when the gold scores differ more. Accuracy is the share
 of their choices between new adverts that a model predicts, so no model reaches 100%.
@@ -45,7 +44,11 @@ def labelled(records: list[TokenizedRecord], random: np.random.Generator) -> lis
 
 def as_pairs(records: list[TokenizedRecord]) -> list[TokenizedRecord]:
     """Split the records into one record per pair."""
-    return [one.keep([a, b]) for one in records for a in range(len(one.responses)) for b in range(a)]
+    pairs = []
+    for ranking in records:
+        for later in range(len(ranking.responses)):
+            pairs.extend(ranking.keep([later, earlier]) for earlier in range(later))
+    return pairs
 
 
 def predicted(scores: Floats, records: list[TokenizedRecord]) -> float:
@@ -62,7 +65,9 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     first, random = log_probabilities(start), np.random.default_rng(seed)
     pairs, new = (labelled(drawn(first, count, 2, random), random) for count in (max(PAIRS), 4000))
 
-    def learned(model, records, steps=STEPS, per_step=32, **settings):
+    def learned(
+        model: LanguageModel, records: list[TokenizedRecord], steps: int = STEPS, per_step: int = 32, **settings: Any
+    ) -> Floats:
         return rewards(train("reward", model, records, steps=steps, lr=LR, per_step=per_step, seed=seed, **settings))
 
     sizes = {
@@ -98,10 +103,10 @@ def overfits(results: Results, how: str) -> list[float]:
 def criterion(results: Results) -> dict[str, bool]:
     """Return whether each success criterion is met."""
 
-    def sizes(width, at):
+    def sizes(width: int, at: int) -> list[float]:
         return [one["sizes"][str(width)][at] for one in results]
 
-    def strength(at, how="none"):
+    def strength(at: int, how: str = "none") -> list[float]:
         return [one["strengths"][how][at] for one in results]
 
     return {
@@ -125,7 +130,7 @@ def criterion(results: Results) -> dict[str, bool]:
 def text(results: Results) -> list[str]:
     """Return the paragraphs of the page."""
 
-    def percent(values):
+    def percent(values: list[float]) -> str:
         return said([100 * one for one in values], 1)
 
     sizes = [

@@ -69,9 +69,8 @@ def run(
             scores = judged(start, ranked, seed + number)
         written = drawn(now, PROMPTS, arm.each, random, scores)
         learned = [*learned, *written] if arm.pool else written
-        policy = train(
-            "sft", policy, learned, steps=STEPS, lr=LR, seed=seed + number
-        )  # of each record it learns the best advert
+        # SFT trains on the best advert of each record.
+        policy = train("sft", policy, learned, steps=STEPS, lr=LR, seed=seed + number)
         now = log_probabilities(policy)
         shown.append(figures(now, first))
     return shown
@@ -85,9 +84,10 @@ def column(results: Results, arm: str, number: int, key: str = "gold") -> list[f
 def criterion(results: Results) -> dict[str, bool]:
     """Return whether each success criterion is met."""
     gold_rises = all(above(column(results, arm, n + 1), column(results, arm, n)) for arm in ARMS for n in range(3))
-    entropy_falls = all((np.diff([one["entropy"] for one in seed[arm]]) < 0).all() for seed in results for arm in ARMS)
+    histories = [seed[arm] for seed in results for arm in ARMS]
+    entropy_falls = all((np.diff([metrics["entropy"] for metrics in history]) < 0).all() for history in histories)
 
-    def last(arm, key="gold"):
+    def last(arm: str, key: str = "gold") -> list[float]:
         return column(results, arm, ROUNDS, key)
 
     return {

@@ -50,7 +50,7 @@ def judged(pairs: Sequence[TokenizedRecord], guesses: Sequence[float], seed: int
 def agreed(items: Sequence[TokenizedRecord], guess: float, seed: int) -> float:
     """Return an annotator's agreement on the test items with the researcher, who knows the gold scores."""
 
-    def said_by(one):
+    def said_by(one: TokenizedRecord) -> dict[str, int]:
         return {"winner": int(one.preference[1, 0])}
 
     return float(
@@ -70,10 +70,12 @@ def team(
     random = np.random.default_rng(seed)
     guesses = [*[0.0] * (TEAM - careless), *random.uniform(0.5, 1, careless)]
     agreements = [agreed(items, guess, seed + person) for person, guess in enumerate(guesses)]
-    random.shuffle(people := list(zip(guesses, agreements, strict=True)))
-    everybody, passed = [guess for guess, _ in people], [guess for guess, share in people if share >= PASS]
+    people = list(zip(guesses, agreements, strict=True))
+    random.shuffle(people)
+    everybody = [guess for guess, _ in people]
+    passed = [guess for guess, share in people if share >= PASS]
 
-    def learned(records):
+    def learned(records: Sequence[TokenizedRecord]) -> np.ndarray:
         return rewards(train("reward", start, records, steps=STEPS * len(records) // JUDGEMENTS, lr=LR, seed=seed))
 
     labels = {
@@ -94,7 +96,7 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     new = drawn(first, 4000, 2, random)
     gaps = np.array([abs(one.scores[0] - one.scores[1]) for one in new])
 
-    def test(least):
+    def test(least: float) -> list[TokenizedRecord]:
         return [new[at] for at in random.choice(np.flatnonzero(gaps > least), QUIZ, replace=False)]
 
     teams = []
@@ -117,7 +119,11 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
 
 def column(results: Results, careless: int, key: str) -> list[float]:
     """Return a metric's mean over teams with `careless` careless annotators, for each seed."""
-    return [float(np.mean([one[key] for one in seed["teams"] if one["careless"] == careless])) for seed in results]
+    means = []
+    for seed in results:
+        values = [outcome[key] for outcome in seed["teams"] if outcome["careless"] == careless]
+        means.append(float(np.mean(values)))
+    return means
 
 
 def gain(results: Results, careless: int, arm: str = "everybody") -> list[float]:
@@ -152,7 +158,7 @@ def criterion(results: Results) -> dict[str, bool]:
 def text(results: Results) -> list[str]:
     """Return the paragraphs of the page."""
 
-    def percent(careless, key):
+    def percent(careless: int, key: str) -> str:
         return said([100 * one for one in column(results, careless, key)], 1)
 
     rows = []

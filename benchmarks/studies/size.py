@@ -37,8 +37,9 @@ def wins(policy: Floats, other: Floats) -> float:
 def aligned(
     start: LanguageModel, large: LanguageModel, count: int, random: np.random.Generator, seed: int
 ) -> LanguageModel:
-    """Train the model with PPO against a reward model of rankings of its adverts. That model is large, as in
-    the paper.
+    """Train the model with PPO against a reward model that learned from rankings of its adverts.
+
+    The reward model is large, as in the paper.
     """
     judge = train("reward", large, drawn(log_probabilities(start), count, 4, random), steps=30, lr=LR, seed=seed)
     return reinforce("ppo", start, rewards(judge), steps=STEPS, lr=LR, kl=KL, seed=seed)[0]
@@ -51,7 +52,7 @@ def measure(large: LanguageModel, seed: int) -> dict[str, Any]:
     imitators = {"small": log_probabilities(small), "large": log_probabilities(large)}
     new = [advert_of(one.responses[0]) for one in by_people(random, 8000)]
 
-    def found(policy):
+    def found(policy: Floats) -> dict[str, float]:
         return {"gold": mean(policy, gold()), "wins": wins(policy, imitators["large"])}
 
     arms: dict[str, list[dict[str, float]]] = {name: [] for name in ARMS}
@@ -81,7 +82,7 @@ def column(results: Results, arm: str, at: int = -1, key: str = "gold") -> list[
 def criterion(results: Results) -> dict[str, bool]:
     """Return whether each success criterion is met."""
 
-    def loss(name):
+    def loss(name: str) -> list[float]:
         return [one["imitators"][name]["loss"] for one in results]
 
     return {

@@ -100,7 +100,7 @@ def by_people(random: np.random.Generator, count: int) -> list[TokenizedRecord]:
         words: list[int] = []
         for kind in random.permutation(len(KINDS)):
 
-            def draw(kind=kind):
+            def draw(kind: int = kind) -> int:
                 return int(kind * len(VALUES) + random.integers(len(VALUES)))
 
             words += (
@@ -139,13 +139,13 @@ def log_probabilities(model: LanguageModel) -> Floats:
     logits = model.hf(input_ids=_beginnings()).logits[..., : FIRST + count].double()
     following = logits.log_softmax(-1).view(*(count,) * (LONGEST - 1), LONGEST, -1)
     begun, ended = torch.zeros(1, dtype=torch.double), []
-    for length in range(LONGEST):  # `begun` has the log-probability of every beginning of this length
+    for length in range(LONGEST):  # `begun` has the log-probability of every prefix of this length
         rest = (0,) * (LONGEST - 1 - length)
         after = following[(..., *rest, length, slice(None))].reshape(count**length, -1)
         ended.append(begun + after[:, END])
         begun = (begun[:, None] + after[:, FIRST:]).flatten()
     found: Floats = torch.cat([*ended, begun]).numpy()
-    return found - np.log(np.exp(found).sum())  # what is missing are special tokens, less than a thousandth
+    return found - np.log(np.exp(found).sum())  # renormalise: special tokens take less than 0.1%
 
 
 @torch.no_grad()
@@ -160,8 +160,9 @@ def rewards(model: RewardModel) -> Floats:
 
 
 def tilted(start: Floats, scores: Floats, kl: float) -> Floats:
-    """Return log(start * exp(scores / kl) / Z): the policy that maximises mean score minus `kl` times KL from
-    `start`.
+    """Return the log-probabilities of start * exp(scores / kl) / Z.
+
+    This policy maximises the mean score minus `kl` times the KL from `start`.
     """
     raised = start + scores / kl
     raised = raised - raised.max()

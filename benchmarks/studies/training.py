@@ -75,7 +75,7 @@ def train(
         if isinstance(one, TokenizedRecord)
     ]
     if method.reference(options):
-        learner.reference = LiveReference(start)  # for losses that look at other responses than those of the records
+        learner.reference = LiveReference(start)  # for losses that use responses outside the records
         kept = [
             replace(one, reference_logprobs=logps)
             for one, logps in zip(kept, response_values(start, kept, BUDGET), strict=True)
