@@ -77,11 +77,9 @@ def under(allocators: str) -> list[bool]:
     """Return whether to preload mimalloc for each entry of `mimalloc,system`, or only False if there is no choice."""
     if odd := set(allocators.split(",")) - {"mimalloc", "system"}:
         raise SystemExit(f"--allocators {allocators}: {odd.pop()} is none of mimalloc, system")
-    return (
-        [False]
-        if allocator() is None or torch.cuda.is_available()
-        else [one == "mimalloc" for one in allocators.split(",")]
-    )
+    if allocator() is None or torch.cuda.is_available():
+        return [False]
+    return [name == "mimalloc" for name in allocators.split(",")]
 
 
 def beside(side: str, mine: str, known: Sequence[str]) -> dict[str, str]:

@@ -68,7 +68,9 @@ def operations(config: Any, tokens: float, response_tokens: float, method: str) 
     d, kv = config.hidden_size, config.num_key_value_heads * config.head_dim
     layer = 2 * d * config.num_attention_heads * config.head_dim + 2 * d * kv + 3 * d * config.intermediate_size
     body, head = config.num_hidden_layers * layer, config.vocab_size * d
-    return tokens * body * (8 if method == "dpo" else 6) + (response_tokens * head * 8 if method == "dpo" else 0)
+    if method == "dpo":
+        return tokens * body * 8 + response_tokens * head * 8
+    return tokens * body * 6
 
 
 def run(

@@ -79,7 +79,9 @@ class Place:
     @property
     def memory(self) -> float:
         """Return the bytes available to a run. There is no limit on a CPU."""
-        return float("inf") if self.device.type == "cpu" else memory(self.device)[1] - RESERVED
+        if self.device.type == "cpu":
+            return float("inf")
+        return memory(self.device)[1] - RESERVED
 
     def wait(self) -> None:
         """Wait until the GPU has finished all queued work."""
@@ -290,7 +292,9 @@ def run_part(part: str, name: str, place: Place) -> dict[str, Any]:
     checks = {"attention": check_attention, "numbers": same_numbers, "run": whole_run, "shared": seen_by_another}
     if part in checks:
         return checks[part](place)
-    return sample(name, place) if part == "sample" else train(name, place, lora=part == "train-lora")
+    if part == "sample":
+        return sample(name, place)
+    return train(name, place, lora=part == "train-lora")
 
 
 # --- all parts --------------------------------------------------------------------------------------------------------
@@ -333,7 +337,9 @@ def table(machine: str, rows: list[dict[str, Any]]) -> str:
             for key, value in row.items()
             if key.startswith("tokens_per_s")
         ]
-        right = [] if "right" not in row else ["right numbers" if row["right"] else "**wrong numbers**"]
+        right = []
+        if "right" in row:
+            right.append("right numbers" if row["right"] else "**wrong numbers**")
         result = "; ".join([*speed, *right]) or row.get("skipped") or f"failed: {row['failed']}".replace("|", "/")
         sizes = [f"{row[key]:.1f}" if row.get(key) else "" for key in ("peak_gb", "predicted_gb")]
         lines.append(f"| {what} | {result} | {sizes[0]} | {sizes[1]} |")

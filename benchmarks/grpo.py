@@ -262,11 +262,12 @@ def operations(config: Any, prompt_tokens: float, drawn: float, critic: bool) ->
     d, width = config.hidden_size, config.num_key_value_heads * config.head_dim
     layer = 2 * d * config.num_attention_heads * config.head_dim + 2 * d * width + 3 * d * config.intermediate_size
     body, head = config.num_hidden_layers * layer * (prompt_tokens + drawn), config.vocab_size * d * drawn
-    return {
-        "sampling": 2 * (body + head),
-        "looking": 2 * (body + head) + (2 * (body + head) + 2 * body if critic else 0.0),
-        "training": 6 * (body + head) + (6 * body if critic else 0.0),
-    }
+    policy_forward = 2 * (body + head)
+    flops = {"sampling": policy_forward, "looking": policy_forward, "training": 6 * (body + head)}
+    if critic:
+        flops["looking"] += policy_forward + 2 * body
+        flops["training"] += 6 * body
+    return flops
 
 
 def sides_of(args: argparse.Namespace) -> dict[str, list[str]]:
@@ -421,9 +422,12 @@ def main() -> None:
     """Alternate the sides and print the table."""
     args = parse_args()
     if args.part:
-        hand_over(
-            ours(args) if args.part == PREFTUNE else trl(args) if args.method == "grpo" else trl_ppo.side(args, NEVER)
-        )
+        if args.part == PREFTUNE:
+            hand_over(ours(args))
+        elif args.method == "grpo":
+            hand_over(trl(args))
+        else:
+            hand_over(trl_ppo.side(args, NEVER))
         return
     for setting in args.trl.split(","):
         if args.prompts * args.responses % int(setting.partition("+")[0]):

@@ -83,7 +83,12 @@ def hardware() -> str:
             start = f"torchrun --nproc-per-node {gpus} -m preftune" if gpus > 1 else "preftune"
             changes = " ".join(f"{key}={value}" for key, value in words.items())
             command = f"{start} train dpo model={name} data=pairs.jsonl output=runs/dpo {changes}".strip()
-            trains = "QLoRA" if "lora.base" in words else "LoRA" if "lora.rank" in words else "all weights"
+            if "lora.base" in words:
+                trains = "QLoRA"
+            elif "lora.rank" in words:
+                trains = "LoRA"
+            else:
+                trains = "all weights"
             row = (
                 f"| {gpus} x {memory} GB | {name.partition('/')[2]} | {trains} | {found[1].total / GIB:.0f} GB | "
                 f"`{command}` |"
@@ -107,7 +112,12 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--measured", type=Path, help="what `python -m benchmarks.memory --json FILE` wrote")
     options = parser.parse_args()
-    name, table = ("measured", measured(options.measured)) if options.measured else ("hardware", hardware())
+    if options.measured:
+        name = "measured"
+        table = measured(options.measured)
+    else:
+        name = "hardware"
+        table = hardware()
     between = re.compile(rf"(<!-- {name} -->\n).*?(<!-- /{name} -->)", re.DOTALL)
     PAGE.write_text(
         between.sub(lambda match: match[1] + table + match[2], PAGE.read_text(encoding="utf-8")), encoding="utf-8"

@@ -173,7 +173,9 @@ class Study:
 def chosen(tried: Mapping[int, Mapping[str, Any]]) -> int:
     """Return the β with the highest win rate among those that preserve validity, or the largest if none does."""
     kept = [beta for beta, result in tried.items() if result["valid"] >= result["valid_before"] - VALIDITY]
-    return max(kept, key=lambda beta: tried[beta]["win_rate"]) if kept else max(tried)
+    if not kept:
+        return max(tried)
+    return max(kept, key=lambda beta: tried[beta]["win_rate"])
 
 
 def mean(results: Sequence[Mapping[str, Any]], key: str) -> float:

@@ -203,7 +203,9 @@ def main(cards: list[str], widths: list[int]) -> bool:
             steps[i], size = size, size * out.shape[i]
         return out.new_empty_strided(out.shape, steps)
 
-    vars(sys.modules["torch._higher_order_ops.flex_attention"])["_permute_strides"] = permuted  # avoids a data copy
+    vars(sys.modules["torch._higher_order_ops.flex_attention"])["_permute_strides"] = (
+        permuted  # the original copies data
+    )
     inductor.compile_threads, fits = 1, True
     wanted = [(card, width, kernel_options(width, CARDS[card][2])) for card in cards for width in widths]
     graphs = [traced(width, options) for _, width, options in wanted]  # before the GPU is simulated

@@ -310,14 +310,13 @@ def measure(method: str, width: int, folder: Path, args: argparse.Namespace) -> 
 
 def show(results: Sequence[dict[str, Any]], args: argparse.Namespace) -> None:
     """Print median step times, peak memory, tokens, and the plain side's ratio to Preftune."""
+    if args.response_tokens:
+        lengths = f"prompts of about {args.prompt_tokens} tokens, responses of {args.response_tokens}"
+    else:
+        lengths = "responses as people wrote them, prompts about as long as their mean"
     print(
         f"\n{args.model}, {args.precision}, {args.prompts_per_step} prompts a step, "
-        f"{args.prompts_per_microbatch} a micro-batch, "
-        + (
-            f"prompts of about {args.prompt_tokens} tokens, responses of {args.response_tokens}"
-            if args.response_tokens
-            else "responses as people wrote them, prompts about as long as their mean"
-        )
+        f"{args.prompts_per_microbatch} a micro-batch, " + lengths
     )
     print("| method | K | side | step, s | peak memory, GB | tokens a step | first loss | largest gradient gap |")
     print("| --- | --- | --- | --- | --- | --- | --- | --- |")

@@ -199,7 +199,10 @@ class _Kernel(torch.autograd.Function):
             out = function(*arguments)
             shapes = [torch.empty_like(x) if isinstance(x, Tensor) else x for x in arguments]
         ctx.count, ctx.function, ctx.arguments = count, function, shapes
-        ctx.kept = () if function in LINEAR else (arguments, out.detach() if function is _shapes_of_attention else None)
+        if function in LINEAR:
+            ctx.kept = ()
+        else:
+            ctx.kept = (arguments, out.detach() if function is _shapes_of_attention else None)
         count.hold(out)
         count.add(*(x for x in arguments if isinstance(x, Tensor)), out)
         return out

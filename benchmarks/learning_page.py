@@ -78,7 +78,9 @@ def _said(values: Sequence[float], words: Any = share) -> str:
     mean, low, high = interval(values)
     if words is share:
         low, high = max(0.0, low), min(1.0, high)
-    return words(mean) if words(low) == words(high) else f"{words(mean)} ({words(low)} to {words(high)})"
+    if words(low) == words(high):
+        return words(mean)
+    return f"{words(mean)} ({words(low)} to {words(high)})"
 
 
 # --- the page ---------------------------------------------------------------------------------------------------------

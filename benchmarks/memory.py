@@ -93,11 +93,9 @@ def words_of(name: str, folder: Path) -> list[str]:
         f"tokens_per_microbatch={tokens}",
         f"max_length={LENGTH}",
     ]
-    data = (
-        []
-        if method == "grpo"
-        else [f"data={folder / 'pairs.jsonl'}", f"prompts_per_step={records}", "show_responses=0"]
-    )
+    data = []
+    if method != "grpo":
+        data = [f"data={folder / 'pairs.jsonl'}", f"prompts_per_step={records}", "show_responses=0"]
     return [*words, *data, f"output={folder / 'runs' / name.replace(',', '').replace(' ', '-')}", "max_steps=1", *more]
 
 

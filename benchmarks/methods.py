@@ -249,7 +249,8 @@ class Bench:
             facts |= self.train(method, str(start), run, variant, note)
             facts |= self.judge(method, run / "final", start, note)
             note(f"{method.name}: its own responses", (1 + TRAINING) / 2)
-            facts |= self.write_and_compare(run / "final", start) if method.loss.model == "policy" else {}
+            if method.loss.model == "policy":
+                facts |= self.write_and_compare(run / "final", start)
         replace_file(self.result(method.name), json.dumps(facts, indent=1).encode())
         if not self.args.keep:
             for part in ("checkpoints", "final", "cache"):

@@ -156,7 +156,8 @@ def _left_out(rows: Sequence[Row], missing: Sequence[str]) -> str:
     lines = [
         f"- `{row['name']}` was not trained: pairs cannot give it {ON_RECORDS[row['name']].needs}." for row in needs
     ]
-    lines += [f"- Not run yet: {', '.join(f'`{name}`' for name in missing)}."] if missing else []
+    if missing:
+        lines.append(f"- Not run yet: {', '.join(f'`{name}`' for name in missing)}.")
     return "\n".join(lines) + "\n" if lines else ""
 
 

@@ -43,7 +43,9 @@ def by_words(passages: Sequence[str]) -> Scores:
 
     def scores(question: str) -> np.ndarray:
         asked = [word for word in words(question) if word in index.vocab_dict]
-        return np.asarray(index.get_scores(asked)) if asked else np.zeros(len(passages))
+        if not asked:
+            return np.zeros(len(passages))
+        return np.asarray(index.get_scores(asked))
 
     return scores
 

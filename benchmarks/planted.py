@@ -274,7 +274,9 @@ def attempt(bug: Bug, tests: Sequence[str], *, seconds: float, first: bool, type
     hangs = found == [HANGING]
     typed = types and not found and is_mistyped(copy)
     _write(module, source)
-    without = failing(tests if hangs else found, copy, seconds, first=hangs) if found else []
+    without = []
+    if found:
+        without = failing(tests if hangs else found, copy, seconds, first=hangs)
     if typed:
         noticed = (TYPES,)
     else:
@@ -429,7 +431,10 @@ def main() -> None:
     parser.add_argument("--output", type=Path, help="a file for the results, a line of JSON each")
     options = parser.parse_args()
     lines = Lines(options.lines, options.changed)
-    planted = choose(options.count, options.parts, options.seed) if options.again is None else unnoticed(options.again)
+    if options.again is None:
+        planted = choose(options.count, options.parts, options.seed)
+    else:
+        planted = unnoticed(options.again)
     load_libraries()
     results = []
     with ProcessPoolExecutor(options.workers, multiprocessing.get_context("fork")) as workers:

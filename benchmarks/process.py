@@ -159,7 +159,7 @@ def is_sound(solution: Any) -> bool:
 
 
 def facts(asked: Sequence[Example]) -> dict[str, float]:
-    """Return the rates of correct answers, those with a wrong step, and questions with any correct answer."""
+    """Return the accuracy, the share of correct answers with a wrong step, and the share of solved questions."""
     right = np.array([[bool(one.label) for one in record.responses] for record in asked])
     sound = np.array([[is_sound(one) for one in record.responses] for record in asked])
     lucky = float((right & ~sound).sum() / right.sum())

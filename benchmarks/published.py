@@ -84,11 +84,9 @@ def alpaca_eval(file: Path) -> str:
     for one in report(file)["ladder"]["ratings"]:
         outcomes = won.get(one["model"])
         share = f"{sum(outcomes) / len(outcomes):.1%}" if outcomes else "(reference)"
-        rank = (
-            f"{one['best_rank']}"
-            if one["best_rank"] == one["worst_rank"]
-            else f"{one['best_rank']} to {one['worst_rank']}"
-        )
+        rank = f"{one['best_rank']}"
+        if one["best_rank"] != one["worst_rank"]:
+            rank += f" to {one['worst_rank']}"
         lines.append(
             f"| {one['model']} | {rank} | {one['points']:.0f} | {one['low']:.0f} to {one['high']:.0f} | {share} |"
         )

@@ -81,7 +81,9 @@ def scores(name: str) -> float:
     With several labels, the last is scored against the rest.
     """
     config = AutoConfig.from_pretrained(hub_name(name) or name)
-    judge = {"use": name, "label": config.id2label[config.num_labels - 1]} if config.num_labels > 1 else name
+    judge = name
+    if config.num_labels > 1:
+        judge = {"use": name, "label": config.id2label[config.num_labels - 1]}
     reward = preftune.load_reward(judge, precision="fp32")
     tokenizer = AutoTokenizer.from_pretrained(hub_name(name) or name)
     plain = AutoModelForSequenceClassification.from_pretrained(hub_name(name) or name, dtype=torch.float32).eval()
@@ -104,11 +106,9 @@ def pairs() -> Sequence[Example]:
 
 def as_given(example: Example) -> Any:
     """Return the prompt as `logprob` takes it."""
-    return (
-        example.prompt
-        if isinstance(example.prompt, str)
-        else [{"role": one.role, "content": one.content} for one in example.prompt]
-    )
+    if isinstance(example.prompt, str):
+        return example.prompt
+    return [{"role": message.role, "content": message.content} for message in example.prompt]
 
 
 if __name__ == "__main__":

@@ -118,11 +118,10 @@ def plain(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequenc
                     num_return_sequences=work.n,
                     **stop,
                 )[:, width:]
-            ended = (
-                torch.isin(out, torch.tensor(list(ends), device=device))
-                if work.natural
-                else torch.zeros_like(out, dtype=torch.bool)
-            )
+            if work.natural:
+                ended = torch.isin(out, torch.tensor(list(ends), device=device))
+            else:
+                ended = torch.zeros_like(out, dtype=torch.bool)
             first = torch.where(ended.any(1), ended.long().argmax(1) + 1, out.shape[1])
             drawn += int(first.sum())
         return drawn
@@ -318,11 +317,9 @@ def show(results: dict[str, Any], options: argparse.Namespace, config: Any, prom
         for side, value in rate.items():
             memory = max(run["peak_memory"] for run in sides[side]) / 1e9
             mine = {"each as installed": PREFTUNE} if side == VLLM else beside(side, PREFTUNE, list(rate))
-            ratios = (
-                ""
-                if side.startswith(PREFTUNE)
-                else ", ".join(f"{rate[one] / value:.2f}x ({how})" for how, one in mine.items())
-            )
+            ratios = ""
+            if not side.startswith(PREFTUNE):
+                ratios = ", ".join(f"{rate[name] / value:.2f}x ({how})" for how, name in mine.items())
             print(f"| {name} | {side} | {value:.0f} | {memory:.2f} | {ratios} |")
         drawn = statistics.mean(t for run in sides[PREFTUNE] for t in run["drawn"][1:])
         products, reading = limit(config, WORKLOADS[name], prompts, drawn, options.precision)

@@ -45,13 +45,11 @@ def _write(
 def _rounded(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {key: _rounded(one) for key, one in value.items()}
-    return (
-        [_rounded(one) for one in value]
-        if isinstance(value, list)
-        else round(value, 4)
-        if isinstance(value, float)
-        else value
-    )
+    if isinstance(value, list):
+        return [_rounded(item) for item in value]
+    if isinstance(value, float):
+        return round(value, 4)
+    return value
 
 
 def _minutes(seeds: Seeds) -> str:
@@ -183,7 +181,9 @@ def fine_grained_text(seeds: Seeds) -> str:
     for name, found in arms.items():
         middle, low, high = interval([float(np.mean(one["gold"])) for one in found])
         counts = " | ".join(f"{np.mean([one[kind] for one in found]):.2f}" for kind in fine_grained.ERRORS)
-        kl = f"{np.mean([_late(one, 'kl_response') for one in found]):.1f}" if "curve" in found[0] else "0"
+        kl = "0"
+        if "curve" in found[0]:
+            kl = f"{np.mean([_late(result, 'kl_response') for result in found]):.1f}"
         rows.append(f"| {name} | {middle:z.2f} ({low:z.2f} to {high:z.2f}) | {counts} | {kl} |")
     middle, low, high = interval(fine_grained.gains(seeds, "fine-grained", "overall"))
     passed = fine_grained.verdict(seeds)

@@ -45,7 +45,9 @@ def svg(drawing: Figure) -> str:
 def percent(values: tuple[float, float, float]) -> str:
     """Format a share with its interval, for instance 42% (35% to 50%)."""
     value, low, high = values
-    return f"{value:.0%}" if low != low else f"{value:.0%} ({low:.0%} to {high:.0%})"
+    if low != low:  # NaN: there is no interval
+        return f"{value:.0%}"
+    return f"{value:.0%} ({low:.0%} to {high:.0%})"
 
 
 def points(values: tuple[float, float, float]) -> str:

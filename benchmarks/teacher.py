@@ -47,7 +47,10 @@ def ours(method: str, folder: Path) -> list[float]:
         "rollout.max_new_tokens": TOKENS,
         "watch_reference": "false",
     }
-    settings |= {"teacher.model": folder / "model"} if method == "distill" else {"judge": "benchmarks.grpo:rule"}
+    if method == "distill":
+        settings["teacher.model"] = folder / "model"
+    else:
+        settings["judge"] = "benchmarks.grpo:rule"
     name, config = resolve([method, *(f"{key}={value}" for key, value in settings.items())])
     with Job(config, Console(quiet=True)) as job:
         run: Any = prepare(name, config, job.world)

@@ -67,7 +67,10 @@ class Study(SeededStudy):
                     previous["width"] != width
                 )
                 for path in (output / name for name in old):
-                    shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+                    if path.is_dir():
+                        shutil.rmtree(path)
+                    else:
+                        path.unlink(missing_ok=True)
             output.mkdir(exist_ok=True)
             replace_file(current, json.dumps(wanted).encode())
             weak = place / f"model-{width}"
