@@ -68,7 +68,9 @@ def operations(config: Any, tokens: float, response_tokens: float, method: str) 
     d, kv = config.hidden_size, config.num_key_value_heads * config.head_dim
     layer = 2 * d * config.num_attention_heads * config.head_dim + 2 * d * kv + 3 * d * config.intermediate_size
     body, head = config.num_hidden_layers * layer, config.vocab_size * d
-    return tokens * body * (8 if method == "dpo" else 6) + (response_tokens * head * 8 if method == "dpo" else 0)
+    if method == "dpo":
+        return tokens * body * 8 + response_tokens * head * 8
+    return tokens * body * 6
 
 
 def run(
@@ -155,7 +157,9 @@ def main() -> None:
 
 def show(results: dict[tuple[str, bool], list[dict[str, Any]]], options: argparse.Namespace, config: Any) -> None:
     """Print median step times, peak memory, ratios to Preftune and the distance to the matmul limit."""
-    medians = {key: statistics.median(s for run in runs for s in run["seconds"][1:]) for key, runs in results.items()}
+    medians = {}
+    for side_key, side_runs in results.items():
+        medians[side_key] = statistics.median(seconds for run in side_runs for seconds in run["seconds"][1:])
     memory = {key: max(run["peak_memory"] for run in runs) for key, runs in results.items()}
     print(
         f"\n{options.method}, {options.model}, {options.precision}, {PER_STEP} pairs a step, max length "

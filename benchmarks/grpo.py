@@ -24,7 +24,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -107,7 +107,7 @@ def ours(args: argparse.Namespace) -> dict[str, Any]:
     settings = {
         "model": str(args.folder / "model"),
         "data": str(args.folder / "prompts.jsonl"),
-        "output": tempfile.mkdtemp(dir=args.folder),  # another side's would be gone on with
+        "output": tempfile.mkdtemp(dir=args.folder),  # so as not to resume another side's run
         "judge": str(args.folder / "reward") if method.policy_gradient.critic else "benchmarks.grpo:rule",
         "precision": args.precision,
         "method": options,
@@ -124,7 +124,7 @@ def ours(args: argparse.Namespace) -> dict[str, Any]:
         run = OnlineRun(method, config, job.world)
         run.tokenizer.turn_ends = frozenset()
         with run.steps(job) as rollouts:
-            Loop(job, rollouts.learner, rollouts)  # makes the optimizer
+            Loop(job, rollouts.learner, rollouts)  # creates the optimizer
             return measured(args, rollouts)
 
 
@@ -244,7 +244,7 @@ def trl(args: argparse.Namespace) -> dict[str, Any]:
         processing_class=AutoTokenizer.from_pretrained(args.folder / "model"),
         callbacks=[Clock()],
     )
-    trainer.eos_token_ids = [NEVER]  # else it would cut a response behind the first one that it drew
+    trainer.eos_token_ids = [NEVER]  # otherwise it truncates a response at the first sampled EOS token
     trainer.train()
     return {"seconds": seconds, "phases": phases, "losses": losses, "prompt_tokens": tokens, "scores": scores}
 
@@ -262,11 +262,12 @@ def operations(config: Any, prompt_tokens: float, drawn: float, critic: bool) ->
     d, width = config.hidden_size, config.num_key_value_heads * config.head_dim
     layer = 2 * d * config.num_attention_heads * config.head_dim + 2 * d * width + 3 * d * config.intermediate_size
     body, head = config.num_hidden_layers * layer * (prompt_tokens + drawn), config.vocab_size * d * drawn
-    return {
-        "sampling": 2 * (body + head),
-        "looking": 2 * (body + head) + (2 * (body + head) + 2 * body if critic else 0.0),
-        "training": 6 * (body + head) + (6 * body if critic else 0.0),
-    }
+    policy_forward = 2 * (body + head)
+    flops = {"sampling": policy_forward, "looking": policy_forward, "training": 6 * (body + head)}
+    if critic:
+        flops["looking"] += policy_forward + 2 * body
+        flops["training"] += 6 * body
+    return flops
 
 
 def sides_of(args: argparse.Namespace) -> dict[str, list[str]]:
@@ -421,9 +422,12 @@ def main() -> None:
     """Alternate the sides and print the table."""
     args = parse_args()
     if args.part:
-        hand_over(
-            ours(args) if args.part == PREFTUNE else trl(args) if args.method == "grpo" else trl_ppo.side(args, NEVER)
-        )
+        if args.part == PREFTUNE:
+            hand_over(ours(args))
+        elif args.method == "grpo":
+            hand_over(trl(args))
+        else:
+            hand_over(trl_ppo.side(args, NEVER))
         return
     for setting in args.trl.split(","):
         if args.prompts * args.responses % int(setting.partition("+")[0]):

@@ -73,7 +73,7 @@ def records(
     prompts: list[list[int]] = []
     texts: list[list[int]] = []
 
-    def near(ids, length):
+    def near(ids: Sequence[int], length: float) -> bool:
         return 7 * length <= 8 * len(ids) <= 9 * length
 
     for example in formats.read(path, on_error="skip").examples:
@@ -176,7 +176,7 @@ def plain_learner(method: Method, model: Path, *, precision: str, budget: int, s
         )
     kind = AutoModelForSequenceClassification if method.loss.model == "reward" else AutoModelForCausalLM
 
-    def build():
+    def build() -> Any:
         return kind.from_pretrained(model, dtype=torch.float32).to(world.device)
 
     frozen = build().eval().requires_grad_(False) if method.reference(options) else None
@@ -204,7 +204,10 @@ def one_side(side: str, args: argparse.Namespace) -> dict[str, Any]:
     learner = make_learner(side, method, args, tokenized, args.precision)
     size = args.prompts_per_step
     steps = [tokenized[i * size : (i + 1) * size] for i in range(args.steps)]
-    cuts = [[[part[i] for i in cut] for cut in microbatches(part, learner.tokens_per_microbatch)] for part in steps]
+    cuts = []
+    for step_records in steps:
+        index_groups = microbatches(step_records, learner.tokens_per_microbatch)
+        cuts.append([[step_records[i] for i in indices] for indices in index_groups])
     tokens = [sum(_tokens(side, cut) for cut in step) for step in cuts]
     return {**timed(learner, steps), "tokens": tokens, "microbatches": [len(cut) for cut in cuts]}
 
@@ -307,14 +310,13 @@ def measure(method: str, width: int, folder: Path, args: argparse.Namespace) -> 
 
 def show(results: Sequence[dict[str, Any]], args: argparse.Namespace) -> None:
     """Print median step times, peak memory, tokens, and the plain side's ratio to Preftune."""
+    if args.response_tokens:
+        lengths = f"prompts of about {args.prompt_tokens} tokens, responses of {args.response_tokens}"
+    else:
+        lengths = "responses as people wrote them, prompts about as long as their mean"
     print(
         f"\n{args.model}, {args.precision}, {args.prompts_per_step} prompts a step, "
-        f"{args.prompts_per_microbatch} a micro-batch, "
-        + (
-            f"prompts of about {args.prompt_tokens} tokens, responses of {args.response_tokens}"
-            if args.response_tokens
-            else "responses as people wrote them, prompts about as long as their mean"
-        )
+        f"{args.prompts_per_microbatch} a micro-batch, " + lengths
     )
     print("| method | K | side | step, s | peak memory, GB | tokens a step | first loss | largest gradient gap |")
     print("| --- | --- | --- | --- | --- | --- | --- | --- |")

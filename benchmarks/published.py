@@ -28,7 +28,8 @@ CHOICE = {"1": "a", "2": "b", "0": "tie", "Tie": "tie"}
 
 def rows(path: Path) -> list[dict[str, Any]]:
     """Return the rows of a JSON Lines file, also with .gz."""
-    return [row for file in sources([str(path)]) for _, row in file.rows() if isinstance(row, dict)]
+    parsed = [row for file in sources([str(path)]) for _, row in file.rows()]
+    return [row for row in parsed if isinstance(row, dict)]
 
 
 def report(*files: Path) -> dict[str, Any]:
@@ -83,11 +84,9 @@ def alpaca_eval(file: Path) -> str:
     for one in report(file)["ladder"]["ratings"]:
         outcomes = won.get(one["model"])
         share = f"{sum(outcomes) / len(outcomes):.1%}" if outcomes else "(reference)"
-        rank = (
-            f"{one['best_rank']}"
-            if one["best_rank"] == one["worst_rank"]
-            else f"{one['best_rank']} to {one['worst_rank']}"
-        )
+        rank = f"{one['best_rank']}"
+        if one["best_rank"] != one["worst_rank"]:
+            rank += f" to {one['worst_rank']}"
         lines.append(
             f"| {one['model']} | {rank} | {one['points']:.0f} | {one['low']:.0f} to {one['high']:.0f} | {share} |"
         )

@@ -41,13 +41,13 @@ def told(work: Callable[[], Any], refusals: list[str]) -> str:
 def row(name: str, place: Path, refusals: list[str]) -> list[str]:
     """Return a model's row of the compatibility table."""
 
-    def train(method):
+    def train(method: str) -> Callable[[], Any]:
         return lambda: preftune.train(method, model=name, data=DATA, output=place / method, **QUICK)
 
-    def chat():
+    def chat() -> Any:
         return preftune.load_policy(name).reply("What do you sell?", max_new_tokens=8)
 
-    def export():
+    def export() -> Any:
         return preftune.export(name, place / "exported")
 
     work = (train("sft"), train("dpo"), train("reward"), chat, export, lambda: log_probs(name), lambda: scores(name))
@@ -76,20 +76,22 @@ def plain_log_prob(model: Any, record: TokenizedRecord, number: int) -> float:
 
 
 def scores(name: str) -> float:
-    """Return the largest score difference from transformers. With several labels, the last is scored against
-    the rest.
+    """Return the largest difference from transformers in the score of a text.
+
+    With several labels, the last is scored against the rest.
     """
     config = AutoConfig.from_pretrained(hub_name(name) or name)
-    judge = {"use": name, "label": config.id2label[config.num_labels - 1]} if config.num_labels > 1 else name
+    judge = name
+    if config.num_labels > 1:
+        judge = {"use": name, "label": config.id2label[config.num_labels - 1]}
     reward = preftune.load_reward(judge, precision="fp32")
     tokenizer = AutoTokenizer.from_pretrained(hub_name(name) or name)
     plain = AutoModelForSequenceClassification.from_pretrained(hub_name(name) or name, dtype=torch.float32).eval()
     differences = []
     for example in pairs():
         question, answer = str(example.prompt), example.responses[0].text
-        texts = (
-            (answer,) if config.num_labels > 1 else (question, answer)
-        )  # a classifier of texts, or a judge of answers
+        # A text classifier reads only the answer, while a reward model also reads the question.
+        texts = (answer,) if config.num_labels > 1 else (question, answer)
         with torch.no_grad():
             logits = plain(**tokenizer(*texts, return_tensors="pt", truncation=True)).logits[0]
         theirs = logits[-1] - (logits[:-1].logsumexp(0) if len(logits) > 1 else 0)
@@ -104,11 +106,9 @@ def pairs() -> Sequence[Example]:
 
 def as_given(example: Example) -> Any:
     """Return the prompt as `logprob` takes it."""
-    return (
-        example.prompt
-        if isinstance(example.prompt, str)
-        else [{"role": one.role, "content": one.content} for one in example.prompt]
-    )
+    if isinstance(example.prompt, str):
+        return example.prompt
+    return [{"role": message.role, "content": message.content} for message in example.prompt]
 
 
 if __name__ == "__main__":

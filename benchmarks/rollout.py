@@ -118,11 +118,10 @@ def plain(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequenc
                     num_return_sequences=work.n,
                     **stop,
                 )[:, width:]
-            ended = (
-                torch.isin(out, torch.tensor(list(ends), device=device))
-                if work.natural
-                else torch.zeros_like(out, dtype=torch.bool)
-            )
+            if work.natural:
+                ended = torch.isin(out, torch.tensor(list(ends), device=device))
+            else:
+                ended = torch.zeros_like(out, dtype=torch.bool)
             first = torch.where(ended.any(1), ended.long().argmax(1) + 1, out.shape[1])
             drawn += int(first.sum())
         return drawn
@@ -169,7 +168,7 @@ def vllm(
     done = subprocess.run([str(options.vllm), "-c", _VLLM, json.dumps(told)], capture_output=True, text=True)
     if done.returncode:
         raise SystemExit(done.stderr[-3000:])
-    lines = done.stdout.splitlines()  # vLLM may say good-bye behind our line
+    lines = done.stdout.splitlines()  # vLLM may print shutdown messages after the result
     found: dict[str, Any] = json.loads(next(line for line in reversed(lines) if line.startswith('{"seconds"')))
     return found
 
@@ -267,7 +266,10 @@ def measure(
     batches = sorted({min(int(b), work.prompts * work.n) for b in options.batches.split(",")})
     kinds = under(options.allocators)
     names = (PREFTUNE, *(f"{PLAIN}, batches of {b}" for b in batches))
-    sides = {name + (SYSTEM if any(kinds) and not mimalloc else ""): mimalloc for mimalloc in kinds for name in names}
+    sides = {}
+    for preload in kinds:
+        suffix = SYSTEM if any(kinds) and not preload else ""
+        sides |= {name + suffix: preload for name in names}
     if options.vllm:
         sides[VLLM] = False
     found: dict[str, list[dict[str, Any]]] = {side: [] for side in sides}
@@ -315,11 +317,9 @@ def show(results: dict[str, Any], options: argparse.Namespace, config: Any, prom
         for side, value in rate.items():
             memory = max(run["peak_memory"] for run in sides[side]) / 1e9
             mine = {"each as installed": PREFTUNE} if side == VLLM else beside(side, PREFTUNE, list(rate))
-            ratios = (
-                ""
-                if side.startswith(PREFTUNE)
-                else ", ".join(f"{rate[one] / value:.2f}x ({how})" for how, one in mine.items())
-            )
+            ratios = ""
+            if not side.startswith(PREFTUNE):
+                ratios = ", ".join(f"{rate[name] / value:.2f}x ({how})" for how, name in mine.items())
             print(f"| {name} | {side} | {value:.0f} | {memory:.2f} | {ratios} |")
         drawn = statistics.mean(t for run in sides[PREFTUNE] for t in run["drawn"][1:])
         products, reading = limit(config, WORKLOADS[name], prompts, drawn, options.precision)
