@@ -28,7 +28,7 @@ from benchmarks.seeds import LongStudy, SeededStudy
 from benchmarks.writer import train, writer
 from preftune.cli.api.data import read
 from preftune.cli.main import run
-from preftune.cli.score import score
+from preftune.cli.api.scoring import score
 from preftune.data.records import Example
 from preftune.runs.durable import replace_file
 from recipes import critiques

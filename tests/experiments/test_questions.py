@@ -30,7 +30,7 @@ def test_questions_that_the_documents_answer(tmp_path: Path, monkeypatch: pytest
             if key in one.question
         ]
 
-    monkeypatch.setattr("preftune.cli.sample.sample", sample)
+    monkeypatch.setattr("preftune.cli.api.sampling.sample", sample)
     (tmp_path / "shop.md").write_text(SHOP)
     questions_command(str(tmp_path / "shop.md"), "smollm2", tmp_path / "questions.jsonl", 4, seed=0, precision="auto")
     found = preftune.read(tmp_path / "questions.jsonl", prompts=True)

@@ -40,7 +40,7 @@ def finished_job(folder: Path, title: str, commands: Sequence[Sequence[str]], de
     (folder / "job.json").write_text(json.dumps({**record, "state": "finished", "finished": len(commands)}))
 
 
-def made(runs: Path, new: Callable[[int], str], count: int = 30, **facts: Any) -> None:  # noqa: F811
+def made(runs: Path, new: Callable[[int], str], count: int = 30, **facts: Any) -> None:
     """A finished run `mine`, and its answers to some questions."""
     make_run(runs / "mine", steps=2)
     (runs / "mine" / "final").mkdir()
@@ -50,7 +50,7 @@ def made(runs: Path, new: Callable[[int], str], count: int = 30, **facts: Any) -
     finished_job(runs / "compared-mine", "mine", [["compare"]], {"compares": "mine", "judge": ""})
 
 
-def vote(engine: Engine, people: int, prefers: Callable[[str], bool | str], comment: str = "") -> None:  # noqa: F811
+def vote(engine: Engine, people: int, prefers: Callable[[str], bool | str], comment: str = "") -> None:
     """Everybody judges everything that is there: whether they prefer the first of two answers, or `tie` or `both_bad`."""
     with engine.begin() as connection:
         rows = [{"name": f"p{n}", "role": "annotator", "created": 0.0, "language": "en", "disabled": False} for n in range(people)]
@@ -69,7 +69,7 @@ def heading(browser: TestClient) -> str:
 
 
 @pytest.mark.long
-def test_people_decide_without_knowing_the_models_and_the_verdict_is_theirs(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_people_decide_without_knowing_the_models_and_the_verdict_is_theirs(client: Client, engine: Engine, runs: Path) -> None:
     made(runs, lambda n: f"new answer {n}" if n else "old answer 0")
     admin = client("admin")
     assert heading(admin) == "Nobody has compared the answers yet."
@@ -88,7 +88,7 @@ def test_people_decide_without_knowing_the_models_and_the_verdict_is_theirs(clie
     assert "2 people voted" in page and "say the same in 100%" in page and page.count("preferred</span>") == 29
 
 
-def test_people_judge_answers_and_a_model_learns_them_with_its_thoughts(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_people_judge_answers_and_a_model_learns_them_with_its_thoughts(client: Client, engine: Engine, runs: Path) -> None:
     made(runs, lambda n: f"<think>Hm {n}.</think>new answer {n}", 2)
     admin = client("admin")
     assert "Hm 1." not in admin.get("/compare", params={"run": "mine"}).text
@@ -98,7 +98,7 @@ def test_people_judge_answers_and_a_model_learns_them_with_its_thoughts(client: 
     assert texts == {text for n in range(2) for text in (f"old answer {n}", f"<think>Hm {n}.</think>new answer {n}")}
 
 
-def test_a_comment_stands_beside_the_old_and_the_new_answer(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_a_comment_stands_beside_the_old_and_the_new_answer(client: Client, engine: Engine, runs: Path) -> None:
     """Also one of before the training. What people say alike stands there once."""
     made(runs, lambda n: f"new answer {n}", 2)
     add_items(
@@ -111,7 +111,7 @@ def test_a_comment_stands_beside_the_old_and_the_new_answer(client: Client, engi
 
 
 @pytest.mark.long
-def test_three_people_who_agree_speak_for_others(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_three_people_who_agree_speak_for_others(client: Client, engine: Engine, runs: Path) -> None:
     made(runs, lambda n: f"new answer {n}")
     admin = client("admin")
     admin.post("/compare/people", data={"run": "mine", "overlap": 3})
@@ -120,7 +120,7 @@ def test_three_people_who_agree_speak_for_others(client: Client, engine: Engine,
     assert "Others may think differently" not in admin.get("/compare?run=mine").text
 
 
-def test_longer_answers_are_not_called_better(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_longer_answers_are_not_called_better(client: Client, engine: Engine, runs: Path) -> None:
     made(runs, lambda n: f"old answer {n}, and many more words that say nothing")
     admin = client("admin")
     admin.post("/compare/people", data={"run": "mine"})
@@ -128,7 +128,7 @@ def test_longer_answers_are_not_called_better(client: Client, engine: Engine, ru
     assert heading(admin) == "People prefer the new answers, but perhaps only because they are longer."
 
 
-def test_what_cannot_be_told_is_said_with_the_number_that_is_missing(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_what_cannot_be_told_is_said_with_the_number_that_is_missing(client: Client, engine: Engine, runs: Path) -> None:
     made(runs, lambda n: f"new answer {n}", 20)
     admin = client("admin")
     admin.post("/compare/people", data={"run": "mine"})
@@ -138,7 +138,7 @@ def test_what_cannot_be_told_is_said_with_the_number_that_is_missing(client: Cli
 
 
 @pytest.mark.parametrize(("wins", "verdict"), [(39, "It cannot be told yet."), (42, "People prefer the new answers.")])
-def test_all_pages_give_the_same_answer(wins: int, verdict: str, client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_all_pages_give_the_same_answer(wins: int, verdict: str, client: Client, engine: Engine, runs: Path) -> None:
     """The one that `preftune compare` gives for as many wins of 60."""
     made(runs, lambda n: f"new answer {n}", 60)
     admin = client("admin")
@@ -152,7 +152,7 @@ def test_all_pages_give_the_same_answer(wins: int, verdict: str, client: Client,
     assert ("They prefer mine." if wins > 40 else "It cannot be told yet which answers are best.") in admin.get("/admin").text
 
 
-def test_more_questions_add_to_what_people_said(client: Client, engine: Engine, runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_more_questions_add_to_what_people_said(client: Client, engine: Engine, runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made(runs, lambda n: f"new answer {n}", 4)
     admin, page = client("admin"), {"run": "mine"}
     admin.post("/compare/people", data=page)
@@ -179,7 +179,7 @@ def test_more_questions_add_to_what_people_said(client: Client, engine: Engine, 
     assert "new answer better: <b>10</b>" in admin.get("/compare", params=page).text
 
 
-def test_answers_that_people_call_bad_are_the_headline_and_no_wins(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_answers_that_people_call_bad_are_the_headline_and_no_wins(client: Client, engine: Engine, runs: Path) -> None:
     made(runs, lambda n: f"new answer {n}", 26)
     admin = client("admin")
     admin.post("/compare/people", data={"run": "mine"})
@@ -191,7 +191,7 @@ def test_answers_that_people_call_bad_are_the_headline_and_no_wins(client: Clien
     assert counts == [("new answer better", "16"), ("equally good", "2"), ("both bad", "8"), ("old answer better", "0")]
 
 
-def test_every_both_bad_vote_on_a_question_counts(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_every_both_bad_vote_on_a_question_counts(client: Client, engine: Engine, runs: Path) -> None:
     """Two people call both answers bad, and the third, who votes last, calls them equally good."""
     made(runs, lambda n: f"new answer {n}", 2)
     admin = client("admin")
@@ -205,7 +205,7 @@ def test_every_both_bad_vote_on_a_question_counts(client: Client, engine: Engine
 @pytest.mark.parametrize(
     ("prompts", "said"), [(6, "6 questions are too few to show a difference"), (20, "better at least 89 times in 100")]
 )
-def test_before_a_comparison_the_page_says_what_it_can_show(prompts: int, said: str, client: Client, runs: Path) -> None:  # noqa: F811
+def test_before_a_comparison_the_page_says_what_it_can_show(prompts: int, said: str, client: Client, runs: Path) -> None:
     made(runs, str)
     shutil.rmtree(runs / "compared-mine")
     shares = {f"prompt {n}": 0.1 for n in range(prompts)}
@@ -216,7 +216,7 @@ def test_before_a_comparison_the_page_says_what_it_can_show(prompts: int, said: 
 
 
 @pytest.mark.parametrize("answer", ["retrospect retrospect retrospect", "", "I can help. I can help. I can help. I can help."])
-def test_a_model_that_says_nothing_is_never_praised(answer: str, client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_a_model_that_says_nothing_is_never_praised(answer: str, client: Client, engine: Engine, runs: Path) -> None:
     """Whatever it learned from earlier judgements, and even if people prefer it."""
     made(runs, lambda n: answer, leaning={"value": 1.0, "low": 0.9, "high": 1.0, "n": 40, "longer": 0.5, "more_than_length": 0.3})
     admin = client("admin")
@@ -227,7 +227,7 @@ def test_a_model_that_says_nothing_is_never_praised(answer: str, client: Client,
     assert heading(admin) == "30 of 30 new answers are empty or repeat themselves."
 
 
-def test_what_it_learned_from_earlier_judgements_is_no_verdict_on_its_answers(client: Client, runs: Path) -> None:  # noqa: F811
+def test_what_it_learned_from_earlier_judgements_is_no_verdict_on_its_answers(client: Client, runs: Path) -> None:
     for more, said in ((0.01, "and more than length explains"), (-0.01, "it may have learned only length"), (None, "only length")):
         facts = {"value": 0.7, "low": 0.6, "high": 0.8, "n": 90, "longer": 0.6} | ({} if more is None else {"more_than_length": more})
         made(runs, lambda n: f"new answer {n}", leaning=facts)
@@ -239,7 +239,7 @@ def test_what_it_learned_from_earlier_judgements_is_no_verdict_on_its_answers(cl
 @pytest.mark.parametrize(
     ("wins", "knows", "said"), [(27, 0.6, "Probably yes."), (3, 0.6, "Probably not."), (27, 0.4, "Nobody has compared")]
 )
-def test_a_reward_model_s_opinion_is_of_the_new_model(wins: int, knows: float, said: str, client: Client, runs: Path) -> None:  # noqa: F811
+def test_a_reward_model_s_opinion_is_of_the_new_model(wins: int, knows: float, said: str, client: Client, runs: Path) -> None:
     """`comparison.json` says how often the old model is better. A judge counts that is shown to agree with people."""
     made(runs, lambda n: f"new answer {n}")
     outcomes = {"smollm2 against mine": [0.0] * wins + [1.0] * (30 - wins)}
@@ -252,7 +252,7 @@ def test_a_reward_model_s_opinion_is_of_the_new_model(wins: int, knows: float, s
     assert f"new answer better: <b>{wins}</b>" in viewer.get("/compare?run=mine").text
 
 
-def test_answers_are_searched_and_filtered(client: Client, runs: Path) -> None:  # noqa: F811
+def test_answers_are_searched_and_filtered(client: Client, runs: Path) -> None:
     made(runs, lambda n: "short" if n % 2 else f"old answer {n}" if n else "<script>alert(1)</script> and a longer answer")
     viewer = client("viewer")
     shown = lambda **wanted: re.findall("<h3>(.*?)</h3>", viewer.get("/compare", params={"run": "mine", **wanted}).text)
@@ -261,14 +261,14 @@ def test_answers_are_searched_and_filtered(client: Client, runs: Path) -> None: 
     assert "<script>alert" not in viewer.get("/compare", params={"run": "mine"}).text
 
 
-def test_what_answers_invent_is_counted_and_named(client: Client, runs: Path) -> None:  # noqa: F811
+def test_what_answers_invent_is_counted_and_named(client: Client, runs: Path) -> None:
     made(runs, lambda n: f"new answer {n}", 10, invented={f"r{n}": [[], ["refund"] if n < 3 else []] for n in range(10)})
     page = client("viewer").get("/compare?run=mine").text
     assert page.count("Not found in your data: refund") == 3
     assert re.search(r"not found in your data<small>.*?</small></td>\s*<td[^>]*>0%</td><td[^>]*>30%</td>", page)
 
 
-def test_only_administrators_start_and_no_run_outside_is_named(client: Client, runs: Path) -> None:  # noqa: F811
+def test_only_administrators_start_and_no_run_outside_is_named(client: Client, runs: Path) -> None:
     made(runs, str)
     for role in ("annotator", "viewer", "adjudicator"):
         browser = client(role)
@@ -283,7 +283,7 @@ def test_only_administrators_start_and_no_run_outside_is_named(client: Client, r
 
 @pytest.mark.long
 def test_both_models_of_a_run_answer_what_was_held_out(
-    client: Client, runs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch  # noqa: F811
+    client: Client, runs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # fmt: skip
     data, model = tmp_path / "pairs.jsonl", tiny.save(tmp_path / "model")
     formats.write(list(formats.read("sample:hh_pairs", limit=20).examples), data)

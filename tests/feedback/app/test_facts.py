@@ -58,7 +58,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     return found
 
 
-def test_each_document_is_read_or_named_with_the_reason(client: Client, project: Path) -> None:  # noqa: F811
+def test_each_document_is_read_or_named_with_the_reason(client: Client, project: Path) -> None:
     from PIL import Image
 
     scan = project / "scan.pdf"
@@ -75,7 +75,7 @@ def test_each_document_is_read_or_named_with_the_reason(client: Client, project:
     assert "machines.pdf · Warranty" in asked and "three years" in asked and "Travel press" not in asked
 
 
-def test_a_corrected_price_is_told_at_the_next_question(client: Client) -> None:  # noqa: F811
+def test_a_corrected_price_is_told_at_the_next_question(client: Client) -> None:
     admin, ask = client("admin"), {"q": "How much is the Pico?"}
     upload(admin, prices(249))
     assert "249 euros" in admin.get("/facts", params=ask).text
@@ -88,7 +88,7 @@ def test_a_corrected_price_is_told_at_the_next_question(client: Client) -> None:
     assert "There are no documents yet." in admin.get("/facts/questions").text
 
 
-def test_who_judges_sees_what_the_documents_say_now(client: Client) -> None:  # noqa: F811
+def test_who_judges_sees_what_the_documents_say_now(client: Client) -> None:
     admin, annotator = client("admin"), client("annotator")
     upload(admin, prices(249))
     preview = admin.post("/upload", files={"files": ("a.csv", b"question,a,b\nHow much is the Pico?,249 euros,I guess 100\n")})
@@ -99,7 +99,7 @@ def test_who_judges_sees_what_the_documents_say_now(client: Client) -> None:  # 
     assert "Price: 299 euros" in page and "Price: 249 euros" not in page
 
 
-def test_a_name_is_only_a_name(client: Client, project: Path) -> None:  # noqa: F811
+def test_a_name_is_only_a_name(client: Client, project: Path) -> None:
     admin, text = client("admin"), b"Tea costs 3 euros."
     (project / "notes.md").write_text("mine")
     for name in ("../notes.md", "..\\..\\notes.md", "/etc/notes.md", ".notes.md", *XSS[:2]):
@@ -114,7 +114,7 @@ def test_a_name_is_only_a_name(client: Client, project: Path) -> None:  # noqa: 
 
 
 def test_everything_of_the_project_reads_them(
-    client: Client, engine: Engine, runs: Path, project: Path, started: list[list[str]], monkeypatch: pytest.MonkeyPatch  # noqa: F811
+    client: Client, engine: Engine, runs: Path, project: Path, started: list[list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:  # fmt: skip
     """Questions that are uploaded, answers of models, trainings, comparisons and chats."""
     monkeypatch.setattr(Estimates, "of", lambda *_: RunEstimate())
@@ -148,7 +148,7 @@ def test_everything_of_the_project_reads_them(
     assert "249 euros" in chat.text and "answer 2 of" in chat.text, "both models were given the facts and the question"
 
 
-def test_who_tries_a_model_sees_what_it_read(client: Client, engine: Engine, runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_who_tries_a_model_sees_what_it_read(client: Client, engine: Engine, runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The facts are those for the newest question, and a vote remembers them."""
 
     class Reads(Model):
@@ -172,7 +172,7 @@ def test_who_tries_a_model_sees_what_it_read(client: Client, engine: Engine, run
     assert prompt[0]["facts"]["sources"] == ["shop.md"] and [turn["role"] for turn in prompt] == ["system", "user", "assistant", "user"]
 
 
-def test_a_model_writes_questions_and_the_lead_corrects_them(client: Client, runs: Path, project: Path, started: list[list[str]]) -> None:  # noqa: F811
+def test_a_model_writes_questions_and_the_lead_corrects_them(client: Client, runs: Path, project: Path, started: list[list[str]]) -> None:
     admin = client("admin")
     assert admin.post("/facts/questions", data={"model1": "smollm2"}).status_code == 400, "there are no documents"
     upload(admin, prices(249))
@@ -199,7 +199,7 @@ def test_a_model_writes_questions_and_the_lead_corrects_them(client: Client, run
     assert "&lt;b&gt;How" in admin.get("/facts/questions?job=questions").text
 
 
-def test_inventions_are_counted_apart_from_what_people_prefer(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_inventions_are_counted_apart_from_what_people_prefer(client: Client, engine: Engine, runs: Path) -> None:
     """Each answer that at least one person marked counts once."""
     made(runs, lambda n: f"new answer {n}", 4)
     file = runs / "compared-mine" / "side_by_side.json"

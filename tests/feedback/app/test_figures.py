@@ -13,7 +13,7 @@ from tests.feedback.app.test_app import client, engine, runs  # noqa: F401 - fix
 from tests.feedback.projects import people
 
 
-def test_who_prefers_short_answers_is_not_said_to_prefer_long_ones(engine: Engine, client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_who_prefers_short_answers_is_not_said_to_prefer_long_ones(engine: Engine, client: Callable[..., TestClient]) -> None:
     """Both models write short and long answers. A second person judges a test item alone, and has no part in the results."""
     task = add_task(engine, "pairs", "pair")
     texts = [("brief " * (1 + n % 3), "long " * (9 + n)) for n in range(40)]

@@ -33,7 +33,7 @@ def server() -> Iterator[Server]:
         yield found
 
 
-def texts(engine: Engine) -> dict[str, set[tuple[str, str]]]:  # noqa: F811
+def texts(engine: Engine) -> dict[str, set[tuple[str, str]]]:
     with engine.connect() as connection:
         rows = connection.execute(select(items.c.prompt, responses.c.text, responses.c.model).join(responses)).all()
     found: dict[str, set[tuple[str, str]]] = {}
@@ -44,7 +44,7 @@ def texts(engine: Engine) -> dict[str, set[tuple[str, str]]]:  # noqa: F811
 
 @pytest.mark.long
 def test_two_models_answer_in_the_background(
-    client: Callable[..., TestClient], engine: Engine, server: Server, monkeypatch: pytest.MonkeyPatch  # noqa: F811
+    client: Callable[..., TestClient], engine: Engine, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # fmt: skip
     monkeypatch.setenv("MY_KEY", "sk-secret-one")
     monkeypatch.setenv("OPENAI_API_KEY", "sk-secret-two")
@@ -81,7 +81,7 @@ def test_two_models_answer_in_the_background(
     ],
 )
 def test_mistakes_are_said_before_anything_starts(
-    client: Callable[..., TestClient], runs: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, str], said: str  # noqa: F811
+    client: Callable[..., TestClient], runs: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, str], said: str
 ) -> None:  # fmt: skip
     monkeypatch.setattr(background, "start", lambda *_: pytest.fail("a job was started"))
     form = {"questions": "What is tea?", "model1": "other", "other1": "http://127.0.0.1:9/v1#m"}
@@ -103,7 +103,7 @@ def test_one_command_does_the_same_with_one_model_and_a_table(tmp_path: Path, ca
 
 @pytest.mark.long
 def test_a_model_writes_the_second_answer_to_questions_with_one(
-    client: Callable[..., TestClient], engine: Engine, server: Server  # noqa: F811
+    client: Callable[..., TestClient], engine: Engine, server: Server
 ) -> None:  # fmt: skip
     """The others are added at once, and all are one task. What a document says about a question keeps no answer apart."""
     admin, url = client("admin"), f"http://127.0.0.1:{server.server_port}/v1"
@@ -140,7 +140,7 @@ def test_a_model_whose_template_takes_no_system_turn_reads_facts_too(tmp_path: P
     assert list(texts(open_database(str(tmp_path / "project")))) == ["How much is tea?"]
 
 
-def test_only_administrators_let_models_answer(client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_only_administrators_let_models_answer(client: Callable[..., TestClient]) -> None:
     for role in ("annotator", "viewer"):
         browser = client(role)
         assert browser.get("/generate").status_code == browser.post("/generate", data={}).status_code == 403

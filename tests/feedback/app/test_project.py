@@ -20,7 +20,7 @@ def button(page: str) -> str:
     return str(found[0])
 
 
-def test_the_next_step_follows_the_project(engine: Engine, client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_the_next_step_follows_the_project(engine: Engine, client: Callable[..., TestClient]) -> None:
     """People are invited, then items are judged, then the judgements are used. Nothing leads to a page that is not there."""
     admin, viewer = client("admin"), client("viewer")
     add_task(engine, "empty", "pair")
@@ -41,7 +41,7 @@ def test_the_next_step_follows_the_project(engine: Engine, client: Callable[...,
         assert viewer.get(address).status_code == 200, address
 
 
-def test_an_item_is_looked_at_deleted_and_taken_back(engine: Engine, client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_an_item_is_looked_at_deleted_and_taken_back(engine: Engine, client: Callable[..., TestClient]) -> None:
     add_pairs(engine, 60)
     annotator, admin, viewer = client("annotator", "Kim"), client("admin"), client("viewer")
     address, hidden = fields(annotator.get("/").text)
@@ -59,7 +59,7 @@ def test_an_item_is_looked_at_deleted_and_taken_back(engine: Engine, client: Cal
     assert admin.get("/items/999").status_code == 400
 
 
-def test_chinese_sentences_follow_each_other_without_a_space(engine: Engine, client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_chinese_sentences_follow_each_other_without_a_space(engine: Engine, client: Callable[..., TestClient]) -> None:
     add_pairs(engine, 2)
     annotator, admin = client("annotator", "Kim"), client("admin")
     address, hidden = fields(annotator.get("/").text)

@@ -33,7 +33,7 @@ def judge_all(browser: TestClient) -> None:
         assert browser.post(address, data={**hidden, **scores, "choice": "a", "seconds": "9"}).status_code == 200
 
 
-def test_results_of_the_project_and_of_each_task(engine: Engine, client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_results_of_the_project_and_of_each_task(engine: Engine, client: Callable[..., TestClient]) -> None:
     """Responses without names of models are named on the page."""
     add_pairs(engine, 3)
     add_items(engine, add_task(engine, "scores", "rate"), [Item("rate this", [("one", None), ("two", None)])])
@@ -55,8 +55,8 @@ def test_results_of_the_project_and_of_each_task(engine: Engine, client: Callabl
 
 @pytest.mark.long
 def test_results_of_a_large_project_are_computed_beside_the_server(
-    engine: Engine,  # noqa: F811
-    client: Callable[..., TestClient],  # noqa: F811
+    engine: Engine,
+    client: Callable[..., TestClient],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The page waits for the first ones; later it shows those that it has, and says that they are older."""
@@ -95,7 +95,7 @@ def test_pages_fit_a_phone(site: tuple[str, Engine], browser: Any) -> None:
                 assert browser.execute_script("return document.documentElement.scrollWidth") <= 360, (language, page)
 
 
-def test_votes_come_as_an_excel_file_without_formulas(engine: Engine, client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_votes_come_as_an_excel_file_without_formulas(engine: Engine, client: Callable[..., TestClient]) -> None:
     """As somebody typed them: a sum is no formula there, and an address no link."""
     texts = ["=1+1", "@home", "-5", "https://example.org", "x" * 40_000]
     add_items(engine, add_task(engine, "scores", "rank"), [Item("+49 89 1", [(text, None) for text in texts])])
@@ -123,8 +123,8 @@ def test_votes_come_as_an_excel_file_without_formulas(engine: Engine, client: Ca
     ],
 )
 def test_every_kind_of_judgement_can_be_read(
-    engine: Engine,  # noqa: F811
-    client: Callable[..., TestClient],  # noqa: F811
+    engine: Engine,
+    client: Callable[..., TestClient],
     kind: str,
     texts: list[str],
     form: dict[str, str],
@@ -143,7 +143,7 @@ def test_every_kind_of_judgement_can_be_read(
     assert row[column] == value and admin.get("/admin").status_code == 200
 
 
-def test_models_have_the_names_that_people_gave_them(engine: Engine, client: Callable[..., TestClient], runs: Path) -> None:  # noqa: F811
+def test_models_have_the_names_that_people_gave_them(engine: Engine, client: Callable[..., TestClient], runs: Path) -> None:
     """Not those of their folders: a run of the terminal has its method and day where its folder says no more."""
     make_run(runs / "dpo-3", steps=1)
     finished_job(runs / "model-1", "Kind & short", [["train"]], {})

@@ -37,7 +37,7 @@ def make_run(folder: Path, *, steps: int, status: str = "finished", pid: int | N
     (folder / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows) + '{"step": 9')
 
 
-def test_runs_are_listed_shown_and_compared(client: Callable[..., TestClient], runs: Path) -> None:  # noqa: F811
+def test_runs_are_listed_shown_and_compared(client: Callable[..., TestClient], runs: Path) -> None:
     make_run(runs / "one", steps=3)
     make_run(runs / "family/two", steps=5, lr=1e-5)
     make_run(runs / "crashed", steps=2, status="running")
@@ -56,7 +56,7 @@ def test_runs_are_listed_shown_and_compared(client: Callable[..., TestClient], r
     assert client("annotator").get("/runs").status_code == 403
 
 
-def test_a_teacher_that_gains_nothing_from_what_it_reads_is_said_at_the_top(client: Callable[..., TestClient], runs: Path) -> None:  # noqa: F811
+def test_a_teacher_that_gains_nothing_from_what_it_reads_is_said_at_the_top(client: Callable[..., TestClient], runs: Path) -> None:
     make_run(runs / "one", steps=2)
     said, metrics, admin = "does not clearly move it towards the better answers", runs / "one/metrics.jsonl", client("admin")
     for low, warned in ((0.5, False), (-3.0, True)):
@@ -66,7 +66,7 @@ def test_a_teacher_that_gains_nothing_from_what_it_reads_is_said_at_the_top(clie
         assert [said in page for page in pages] == [warned, warned]
 
 
-def test_a_run_of_a_terminal_is_live_and_can_be_stopped(client: Callable[..., TestClient], runs: Path) -> None:  # noqa: F811
+def test_a_run_of_a_terminal_is_live_and_can_be_stopped(client: Callable[..., TestClient], runs: Path) -> None:
     runs.mkdir(parents=True, exist_ok=True)
     with subprocess.Popen([sys.executable, "-c", HOLDS, str(runs / "now")], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None and process.stdout.readline() == "held\n"
@@ -84,7 +84,7 @@ def test_a_run_of_a_terminal_is_live_and_can_be_stopped(client: Callable[..., Te
     assert admin.post("/runs/delete", data={"run": "now"}).status_code == 200 and not any(runs.iterdir())
 
 
-def test_damaged_files_are_told_and_hide_no_other_run(client: Callable[..., TestClient], runs: Path) -> None:  # noqa: F811
+def test_damaged_files_are_told_and_hide_no_other_run(client: Callable[..., TestClient], runs: Path) -> None:
     make_run(runs / "good", steps=2)
     (runs / "bad").mkdir()
     (runs / "bad" / "run.json").write_text("{}")
@@ -97,8 +97,8 @@ def test_damaged_files_are_told_and_hide_no_other_run(client: Callable[..., Test
 
 @pytest.mark.long
 def test_a_job_that_failed_says_why_and_can_be_continued(
-    client: Callable[..., TestClient],  # noqa: F811
-    runs: Path,  # noqa: F811
+    client: Callable[..., TestClient],
+    runs: Path,
     tmp_path: Path,
 ) -> None:
     config = tmp_path / "sft.yaml"

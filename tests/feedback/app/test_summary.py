@@ -16,7 +16,7 @@ from tests.feedback.app.test_app import client, engine, runs  # noqa: F401 - fix
 from tests.feedback.app.test_compare import Client, made, vote
 
 
-def test_a_comparison_on_one_page_for_who_has_no_account(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_a_comparison_on_one_page_for_who_has_no_account(client: Client, engine: Engine, runs: Path) -> None:
     made(runs, lambda n: f"new answer {n}", 20)
     admin = client("admin")
     admin.post("/compare/people", data={"run": "mine"})
@@ -40,7 +40,7 @@ def test_a_comparison_on_one_page_for_who_has_no_account(client: Client, engine:
     assert boss.get(link).status_code == 400
 
 
-def test_where_nobody_prefers_any_answer_it_says_so_and_shows_some(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_where_nobody_prefers_any_answer_it_says_so_and_shows_some(client: Client, engine: Engine, runs: Path) -> None:
     made(runs, lambda n: f"new answer {n}", 8)
     admin = client("admin")
     admin.post("/compare/people", data={"run": "mine"})
@@ -50,7 +50,7 @@ def test_where_nobody_prefers_any_answer_it_says_so_and_shows_some(client: Clien
     assert "more question" not in page and "liked less" not in admin.get("/project").text
 
 
-def test_what_never_met_is_ranked_apart_and_bad_answers_are_shown(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_what_never_met_is_ranked_apart_and_bad_answers_are_shown(client: Client, engine: Engine, runs: Path) -> None:
     """A column of a table, called after a colleague, and two models."""
     texts = [(f"good {n}", "Reply from Jonas") for n in range(30)]
     add_items(
@@ -65,7 +65,7 @@ def test_what_never_met_is_ranked_apart_and_bad_answers_are_shown(client: Client
     assert admin.get("/summary?run=mine").text.count("People called both answers bad.") == 1
 
 
-def test_a_link_ends(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_a_link_ends(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     token = links.share_page(engine, {"run": "模型"}, days=2)
     assert links.shared_page(engine, token)[0] == {"run": "模型"}
     later = time.time() + 2.1 * 86400
@@ -74,7 +74,7 @@ def test_a_link_ends(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:  
         links.shared_page(engine, token)
 
 
-def test_one_click_leads_from_a_share_to_its_questions(client: Client, engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_one_click_leads_from_a_share_to_its_questions(client: Client, engine: Engine, runs: Path) -> None:
     made(runs, lambda n: f"new answer {n}", 8)
     admin = client("admin")
     admin.post("/compare/people", data={"run": "mine"})
@@ -90,7 +90,7 @@ def test_one_click_leads_from_a_share_to_its_questions(client: Client, engine: E
     assert found == {"mine": list("012345"), "smollm2": list("67")}
 
 
-def test_the_ranking_is_downloaded_and_no_name_is_a_formula(client: Client, engine: Engine) -> None:  # noqa: F811
+def test_the_ranking_is_downloaded_and_no_name_is_a_formula(client: Client, engine: Engine) -> None:
     task = add_task(engine, "pairs", "pair")
     add_items(engine, task, [Item(f"question {n}", [(f"good {n}", "=1+1"), (f"bad {n}", "plain")]) for n in range(12)])
     vote(engine, 1, lambda text: text.startswith("good"))

@@ -24,7 +24,7 @@ from tests.feedback.app.test_runs import make_run
 
 
 @pytest.fixture
-def run(runs: Path) -> Path:  # noqa: F811
+def run(runs: Path) -> Path:
     make_run(runs / "family" / "mine", steps=1)
     final = tiny.save(runs / "family" / "mine" / "final")
     (final / "adapter").mkdir()
@@ -32,7 +32,7 @@ def run(runs: Path) -> Path:  # noqa: F811
     return final
 
 
-def test_the_zip_file_holds_the_whole_model(client: Callable[..., TestClient], run: Path, tmp_path: Path) -> None:  # noqa: F811
+def test_the_zip_file_holds_the_whole_model(client: Callable[..., TestClient], run: Path, tmp_path: Path) -> None:
     viewer = client("viewer")
     page = viewer.get("/take", params={"run": "family/mine"}).text
     size = sum(file.stat().st_size for file in run.iterdir() if file.is_file())
@@ -48,7 +48,7 @@ def test_the_zip_file_holds_the_whole_model(client: Callable[..., TestClient], r
     assert all(bool((one == other).all()) for one, other in same)
 
 
-def test_the_adapter_leaves_alone_and_annotators_get_neither(client: Callable[..., TestClient], run: Path) -> None:  # noqa: F811
+def test_the_adapter_leaves_alone_and_annotators_get_neither(client: Callable[..., TestClient], run: Path) -> None:
     wanted = {"run": "family/mine", "part": "adapter"}
     with ZipFile(io.BytesIO(client("viewer").get("/take/model.zip", params=wanted).content)) as archive:
         assert archive.namelist() == ["family-mine-adapter/adapter_config.json"]
@@ -57,7 +57,7 @@ def test_the_adapter_leaves_alone_and_annotators_get_neither(client: Callable[..
 
 
 def test_a_gguf_file_is_made_in_the_background_and_deleted_with_the_run(
-    client: Callable[..., TestClient], run: Path, runs: Path, monkeypatch: pytest.MonkeyPatch  # noqa: F811
+    client: Callable[..., TestClient], run: Path, runs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # fmt: skip
     save_for_gguf(run)
 

@@ -44,7 +44,7 @@ def quick_estimates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(training, "is_here", lambda name: name == "smollm2")
 
 
-def judged(engine: Engine, count: int = 20) -> int:  # noqa: F811
+def judged(engine: Engine, count: int = 20) -> int:
     """Pairs of answers that an annotator has compared; returns the annotator."""
     task = add_task(engine, "Which is better?", "pair")
     add_items(engine, task, [Item(f"question {n}", [(f"good answer {n}", None), (f"bad answer {n}", None)]) for n in range(count)])
@@ -65,7 +65,7 @@ def test_a_training_is_tested_about_six_times() -> None:
     assert (found.settings["prompts_per_step"], found.settings["epochs"], found.settings["eval_every"]) == ("4", "4", "5")
 
 
-def test_the_page_says_what_the_questions_kept_aside_can_show(client: Callable[..., TestClient], engine: Engine) -> None:  # noqa: F811
+def test_the_page_says_what_the_questions_kept_aside_can_show(client: Callable[..., TestClient], engine: Engine) -> None:
     judged(engine, 22)
     (found,) = suggestions(records_of(engine)[0])
     kept_aside = len(split(found.records)[1])
@@ -110,9 +110,9 @@ def test_the_same_questions_are_kept_aside_when_more_are_judged() -> None:
 
 
 def test_the_page_says_what_there_is_and_refuses_mistakes(
-    engine: Engine,  # noqa: F811
-    runs: Path,  # noqa: F811
-    client: Callable[..., TestClient],  # noqa: F811
+    engine: Engine,
+    runs: Path,
+    client: Callable[..., TestClient],
 ) -> None:
     admin = client("admin")
     assert "nothing to learn from yet" in admin.get("/train").text
@@ -150,7 +150,7 @@ def test_the_page_says_what_there_is_and_refuses_mistakes(
         assert someone.get("/train").status_code == 403 and someone.post("/train", data=form).status_code == 403
 
 
-def test_a_model_whose_answers_are_empty_is_no_beginning(engine: Engine, runs: Path, client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_a_model_whose_answers_are_empty_is_no_beginning(engine: Engine, runs: Path, client: Callable[..., TestClient]) -> None:
     judged(engine)
     made(runs, lambda n: "" if n % 3 else f"new answer {n}")
     manifest = RunManifest.model_validate_json((runs / "mine/run.json").read_text())
@@ -159,7 +159,7 @@ def test_a_model_whose_answers_are_empty_is_no_beginning(engine: Engine, runs: P
     assert f'value="{runs / "mine/final"}"' in page and f'value="{runs / "mine/final"}" checked' not in page
 
 
-def test_it_goes_on_with_the_model_of_last_week(engine: Engine, runs: Path, client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_it_goes_on_with_the_model_of_last_week(engine: Engine, runs: Path, client: Callable[..., TestClient]) -> None:
     """One that people like less than the model before it is no beginning."""
     judged(engine)
     made(runs, lambda n: f"new answer {n}")
@@ -178,8 +178,8 @@ def test_it_goes_on_with_the_model_of_last_week(engine: Engine, runs: Path, clie
 
 @pytest.mark.long
 def test_models_are_suggested_for_the_questions_and_the_time(
-    engine: Engine,  # noqa: F811
-    client: Callable[..., TestClient],  # noqa: F811
+    engine: Engine,
+    client: Callable[..., TestClient],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     admin = client("admin")
@@ -199,7 +199,7 @@ def test_models_are_suggested_for_the_questions_and_the_time(
     assert "Still measuring what they need" in page and 'value="smollm2" checked' in page
 
 
-def test_a_shared_server_starts_no_training(engine: Engine, runs: Path) -> None:  # noqa: F811
+def test_a_shared_server_starts_no_training(engine: Engine, runs: Path) -> None:
     browser = TestClient(create_app(engine, runs=runs, may_train=False), headers={"Origin": "http://testserver"})
     browser.post(f"/join/{people.invite(engine, 'Ada', 'admin')}", data={"name": "Ada", "password": PASSWORD})
     assert browser.get("/train").status_code == 404 and 'href="/train' not in browser.get("/runs").text
@@ -209,9 +209,9 @@ def test_a_shared_server_starts_no_training(engine: Engine, runs: Path) -> None:
 @pytest.mark.parametrize("rule", ["first_turn", "prompt"])
 def test_a_training_holds_out_by_the_rule_of_its_project(
     rule: str,
-    engine: Engine,  # noqa: F811
-    runs: Path,  # noqa: F811
-    client: Callable[..., TestClient],  # noqa: F811
+    engine: Engine,
+    runs: Path,
+    client: Callable[..., TestClient],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     if rule == "prompt":  # projects of earlier releases have no such setting

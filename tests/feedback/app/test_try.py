@@ -46,7 +46,7 @@ class Model:
 
 
 @pytest.fixture(autouse=True)
-def run(runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def run(runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made(runs, str)
     monkeypatch.setattr(try_model, "speaker", lambda word: (word, Model("new" if word.endswith("final") else "old")))
 
@@ -57,7 +57,7 @@ def remembered(page: str) -> dict[str, str]:
     return {name: unescape(value) for name, value in re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form)}
 
 
-def test_both_answer_without_script_and_the_better_answer_is_kept(client: Callable[..., TestClient], engine: Engine) -> None:  # noqa: F811
+def test_both_answer_without_script_and_the_better_answer_is_kept(client: Callable[..., TestClient], engine: Engine) -> None:
     admin = client("admin")
     page = admin.get("/try", params={"run": "mine"}).text
     page = admin.post("/try", data={**remembered(page), "message": "Hi", "system": "Be kind.", "temperature": "0"}).text
@@ -72,14 +72,14 @@ def test_both_answer_without_script_and_the_better_answer_is_kept(client: Callab
     assert page.count("</strong> after 4 turns") == 2 and "old heard <strong>Hi" in page
 
 
-def test_a_talk_goes_on_with_the_new_answer_where_none_is_chosen(client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_a_talk_goes_on_with_the_new_answer_where_none_is_chosen(client: Callable[..., TestClient]) -> None:
     admin = client("admin")
     page = admin.post("/try", data={"run": "mine", "message": "one"}).text
     page = admin.post("/try", data={**remembered(page), "message": "two"}).text
     assert [turn["content"].split()[0] for turn in json.loads(remembered(page)["turns"])] == ["one", "new", "two"]
 
 
-def test_answers_come_as_they_are_written(client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_answers_come_as_they_are_written(client: Callable[..., TestClient]) -> None:
     admin = client("admin")
     lines = [json.loads(line) for line in admin.post("/try/words", data={"run": "mine", "message": "Hi"}).text.splitlines()]
     assert [line["side"] for line in lines] == [0, 0, 0, 1, 1, 1] and lines[1]["text"] == "old" and lines[-1]["cut"]
@@ -88,7 +88,7 @@ def test_answers_come_as_they_are_written(client: Callable[..., TestClient]) -> 
     assert json.loads(failed) == {"error": "the memory ran out"}
 
 
-def test_only_administrators_talk_with_models_by_name(client: Callable[..., TestClient]) -> None:  # noqa: F811
+def test_only_administrators_talk_with_models_by_name(client: Callable[..., TestClient]) -> None:
     for role in ("annotator", "viewer"):
         assert client(role).post("/try/words", data={"run": "mine", "message": "Hi"}).status_code == 403
     admin = client("admin")
@@ -96,7 +96,7 @@ def test_only_administrators_talk_with_models_by_name(client: Callable[..., Test
     assert admin.get("/try", params={"run": "../x"}).status_code == 404
 
 
-def test_in_a_browser_the_talk_goes_on_in_the_same_page(engine: Engine, runs: Path, browser: Any) -> None:  # noqa: F811
+def test_in_a_browser_the_talk_goes_on_in_the_same_page(engine: Engine, runs: Path, browser: Any) -> None:
     from tests.browser import AXE, barriers
 
     with serving(create_app(engine, runs=runs)) as address:

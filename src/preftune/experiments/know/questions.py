@@ -63,7 +63,7 @@ def write_questions(
 
 def written(facts: Facts, model: Model, *, n: int = 50, seed: int = 0, precision: Precision = "auto") -> list[Example]:
     """Generate questions that the documents answer. Each has a `reference_answer`, and its source in `meta`."""
-    from preftune.cli.sample import sample
+    from preftune.cli.api.sampling import sample
     from preftune.judges.backed import AGREES, backed, support
 
     passages = facts.passages()
