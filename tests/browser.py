@@ -74,7 +74,9 @@ def barriers(browser: Any) -> dict[str, list[str]]:
     found = {}
     browser.execute_script(AXE.read_text(encoding="utf-8"))
     for scheme in ("light", "dark"):
-        browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})
+        browser.execute_cdp_cmd(
+            "Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
+        )
         found[scheme] = browser.execute_async_script(
             "const done = arguments[0]; axe.run().then((result) => done(result.violations.map("
             "(one) => `${one.id}: ${one.nodes.map((node) => node.html.slice(0, 200)).slice(0, 3).join(' | ')}`)))"
@@ -100,6 +102,8 @@ def quick_timers(browser: Any) -> Iterator[None]:
 @contextmanager
 def as_on_a_phone(browser: Any) -> Iterator[None]:
     """The screen of a small phone, 360 pixels wide."""
-    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {"width": 360, "height": 640, "deviceScaleFactor": 1, "mobile": True})
+    browser.execute_cdp_cmd(
+        "Emulation.setDeviceMetricsOverride", {"width": 360, "height": 640, "deviceScaleFactor": 1, "mobile": True}
+    )
     yield
     browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})

@@ -64,7 +64,10 @@ def given(expression: ast.expr | None, scope: ast.AST) -> Iterator[str]:
 
 def said(module: ast.Module) -> Iterator[Forms]:
     """The messages that a module makes."""
-    for scope in [module, *(node for node in ast.walk(module) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))]:
+    for scope in [
+        module,
+        *(node for node in ast.walk(module) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)),
+    ]:
         for call in ast.walk(scope):
             name = getattr(call.func, "id", getattr(call.func, "attr", "")) if isinstance(call, ast.Call) else ""
             if isinstance(call, ast.Call) and (places := SAYS.get(name)):
@@ -83,7 +86,11 @@ def messages() -> dict[Forms, str]:
     for file in sorted(SOURCE.rglob("templates/**/*.html")):
         for match in _IN_TEMPLATES.finditer(file.read_text(encoding="utf-8")):
             found.setdefault(ast.literal_eval(f"({match[1]},)"), str(file.relative_to(SOURCE)))
-    return {forms: file for forms, file in found.items() if re.search("[A-Za-z]{2}", re.sub(r"{[^}]*}|\[/?[a-z ]*\]", "", forms[0]))}
+    return {
+        forms: file
+        for forms, file in found.items()
+        if re.search("[A-Za-z]{2}", re.sub(r"{[^}]*}|\[/?[a-z ]*\]", "", forms[0]))
+    }
 
 
 @cache
@@ -106,7 +113,12 @@ def known_words() -> str:
 def helps() -> set[str]:
     """The help of all commands, of their options, of all methods and of their settings."""
     every = [*_commands(get_command(main.app))]
-    texts = {one.help for command in every for one in (command, help_option(command), *command.params) if getattr(one, "help", None)}
+    texts = {
+        one.help
+        for command in every
+        for one in (command, help_option(command), *command.params)
+        if getattr(one, "help", None)
+    }
     texts |= {getattr(row.doc, "forms", (row.doc,))[0] for method in METHODS.values() for row in keys(method.config)}
     return texts | {text for method in METHODS.values() for text in (method.needs, method.summary, method.title)}
 

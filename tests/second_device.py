@@ -54,7 +54,9 @@ def _in_half(operation: Any) -> Any:
     def run(*args: Any) -> Any:
         dtype = torch.get_autocast_dtype(NAME)
         with torch._C._ExcludeDispatchKeyGuard(torch._C.DispatchKeySet(getattr(torch._C.DispatchKey, KEY))):
-            return operation(*(x.to(dtype) if isinstance(x, torch.Tensor) and x.is_floating_point() else x for x in args))
+            return operation(
+                *(x.to(dtype) if isinstance(x, torch.Tensor) and x.is_floating_point() else x for x in args)
+            )
 
     return run
 
@@ -70,7 +72,10 @@ def _waits(func: Any, args: Any, kwargs: dict[str, Any]) -> bool:
     """Whether the CPU must wait for a GPU to run this."""
     if func in (aten._to_copy.default, aten.copy_.default):
         source = args[0] if func is aten._to_copy.default else args[1]
-        from_here, to_here = isinstance(source, Elsewhere), _is_here(kwargs.get("device")) or isinstance(args[0], Elsewhere)
+        from_here, to_here = (
+            isinstance(source, Elsewhere),
+            _is_here(kwargs.get("device")) or isinstance(args[0], Elsewhere),
+        )
         blocking = not (kwargs.get("non_blocking") or (len(args) > 2 and args[2]))
         leaves = from_here and kwargs.get("device") is not None and not _is_here(kwargs["device"])
         leaves |= func is aten.copy_.default and from_here and not isinstance(args[0], Elsewhere) and blocking
@@ -114,7 +119,9 @@ class Elsewhere(torch.Tensor):
         return torch.Tensor.__getitem__(self, _index(at))
 
     def __setitem__(self, at: Any, value: Any) -> None:
-        torch.Tensor.__setitem__(self, _index(at), value if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=self.dtype))
+        torch.Tensor.__setitem__(
+            self, _index(at), value if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=self.dtype)
+        )
 
     def __repr__(self, **options: Any) -> str:
         return f"Elsewhere({self.raw})"
@@ -156,12 +163,18 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         kwargs = {**kwargs, "device": torch.device("cpu" if _Device.data else "meta")}
     raw = lambda x: x.raw if isinstance(x, Elsewhere) else x
     out = func(*tree_map(raw, args), **tree_map(raw, kwargs))
-    if stays and not _Device.float64 and any(isinstance(x, torch.Tensor) and x.dtype == torch.float64 for x in tree_leaves(out)):
+    if (
+        stays
+        and not _Device.float64
+        and any(isinstance(x, torch.Tensor) and x.dtype == torch.float64 for x in tree_leaves(out))
+    ):
         raise TypeError(f"{func}: the device has no float64")
     if _Device.watch is not None:
         _Device.watch(func, (args, kwargs), out)
     known = {id(x.raw): x for x in here}  # an operation in place returns its argument
-    wrap = lambda x: known.get(id(x)) or Elsewhere(x) if isinstance(x, torch.Tensor) and (stays and func not in TO_PYTHON) else x
+    wrap = lambda x: (
+        known.get(id(x)) or Elsewhere(x) if isinstance(x, torch.Tensor) and (stays and func not in TO_PYTHON) else x
+    )
     return tree_map(lambda x: known[id(x)] if id(x) in known else wrap(x), out)
 
 

@@ -55,7 +55,10 @@ _given = set[int]()
 def free_port() -> int:
     """A port for a server that is started later, which nobody gets in between: the system hands out ports from 32768 on, and each
     process of a parallel test run has its own below."""
-    process, processes = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]), int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    process, processes = (
+        int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]),
+        int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")),
+    )
     while True:
         port = SystemRandom().randrange(20000 + process, 32768, processes)
         if port not in _given:

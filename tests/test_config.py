@@ -38,7 +38,9 @@ GOOD = "model: m\ndata: a.jsonl\noutput: o\n"
 def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.chdir(tmp_path)
 
-    def run(text: str, *overrides: str, kind: type[BaseModel] = Run, base: dict[str, Any] | None = None, files: bool = False) -> Any:
+    def run(
+        text: str, *overrides: str, kind: type[BaseModel] = Run, base: dict[str, Any] | None = None, files: bool = False
+    ) -> Any:
         Path("c.yaml").write_text(text, encoding="utf-8")
         return configfile.load(kind, Path("c.yaml"), overrides, base=base, files=files)
 
@@ -99,7 +101,11 @@ def test_an_override_changes_only_the_key_it_names(load: Any, words: list[str], 
 
 
 def test_python_takes_the_short_form_too() -> None:
-    assert Run(model="m", data="a", output="o").data == Run(model="m", data=["a"], output="o").data == DataConfig(path=("a",))
+    assert (
+        Run(model="m", data="a", output="o").data
+        == Run(model="m", data=["a"], output="o").data
+        == DataConfig(path=("a",))
+    )
 
 
 def test_configs_are_frozen(load: Any) -> None:
@@ -161,7 +167,10 @@ def test_a_word_like_no_key_gets_no_proposal(refusal: Any) -> None:
     ("text", "start"),
     [
         (GOOD + "lrate: 1\n", "c.yaml:4:1: unknown key `lrate`"),
-        (GOOD + "# note\nmethod:\n  beta: 0.1\n  bta: 1\n", "c.yaml:7:3: unknown key `method.bta`. Did you mean `method.beta`?"),
+        (
+            GOOD + "# note\nmethod:\n  beta: 0.1\n  bta: 1\n",
+            "c.yaml:7:3: unknown key `method.bta`. Did you mean `method.beta`?",
+        ),
         (GOOD + "method: {beta: x}\n", "c.yaml:4:16: `method.beta` must be a number, not the text 'x'"),
         (GOOD + "seed: '3'\n", "c.yaml:4:7: `seed` must be a whole number, not the text '3'"),
         (GOOD + "seed: 1.0\n", "c.yaml:4:7: `seed` must be a whole number, not 1.0"),
@@ -197,9 +206,15 @@ def test_a_word_like_no_key_gets_no_proposal(refusal: Any) -> None:
         ("a: [1\nb: 2\n", "c.yaml:2:2: not valid YAML"),
         ("model: m\n\tdata: a\n", "c.yaml:2:1: not valid YAML"),
         ("model: m: n\n", "c.yaml:1:9: not valid YAML"),
-        (GOOD + "---\na: 1\n", "c.yaml:4:1: not valid YAML: but found another document. A config is one document: remove the `---`."),
+        (
+            GOOD + "---\na: 1\n",
+            "c.yaml:4:1: not valid YAML: but found another document. A config is one document: remove the `---`.",
+        ),
         (GOOD + "x: &a [*a]\n", "c.yaml:4:4: an alias refers to the part that holds it"),
-        (GOOD + "lr: !!python/name:os.system x\n", "c.yaml:4:5: the tag tag:yaml.org,2002:python/name:os.system is not allowed"),
+        (
+            GOOD + "lr: !!python/name:os.system x\n",
+            "c.yaml:4:5: the tag tag:yaml.org,2002:python/name:os.system is not allowed",
+        ),
         (GOOD + "? [a, b]\n: 1\n", "c.yaml:4:3: a key must be a word"),
         (GOOD + "lr: " + "[" * 1200 + "\n", "c.yaml"),
         ("a: \0\n", "c.yaml: not valid YAML"),
@@ -274,14 +289,24 @@ def test_a_name_that_no_hub_knows_is_refused_at_once(load: Any, refusal: Any) ->
 
 
 def test_flags_set_keys_with_dashes_without_section_and_by_the_names_of_other_tools(load: Any, refusal: Any) -> None:
-    flags = ["--learning-rate=1e-4", "--beta=0.3", "--gradient-checkpointing", "--max-length=64", "--data.limit=3", "--lora_r=4"]
+    flags = [
+        "--learning-rate=1e-4",
+        "--beta=0.3",
+        "--gradient-checkpointing",
+        "--max-length=64",
+        "--data.limit=3",
+        "--lora_r=4",
+    ]
     config = load(GOOD, *flags)
     assert (config.lr, config.method.beta, config.gradient_checkpointing, config.max_length) == (1e-4, 0.3, True, 64)
     assert config.data.limit == 3 and config.lora.rank == 4
     assert refusal(GOOD, "--warmup_steps=10") == (
         "override '--warmup_steps=10': unknown key `warmup_steps`. Did you mean `warmup`? It is a share of all steps."
     )
-    assert refusal(GOOD, "lr=1", "--learning_rate=2") == "override '--learning_rate=2': `lr` is given twice, first as 'lr=1'"
+    assert (
+        refusal(GOOD, "lr=1", "--learning_rate=2")
+        == "override '--learning_rate=2': `lr` is given twice, first as 'lr=1'"
+    )
 
 
 def test_files_that_cannot_be_read(tmp_path: Path) -> None:
@@ -308,7 +333,9 @@ def test_a_file_as_windows_saves_it(tmp_path: Path, encoding: str) -> None:
 
 
 def test_no_file_and_nothing_given() -> None:
-    with pytest.raises(UserError, match=r"^`model` is missing. Give it in the config file, or .*\n`data` is missing.*\n`output`"):
+    with pytest.raises(
+        UserError, match=r"^`model` is missing. Give it in the config file, or .*\n`data` is missing.*\n`output`"
+    ):
         configfile.load(Run, None, [])
 
 
@@ -318,15 +345,27 @@ def test_no_file_and_nothing_given() -> None:
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        (["eval_data={path: b, template: none}"], "`eval_data` is read with the template setting of `data`: set `data.template`"),
+        (
+            ["eval_data={path: b, template: none}"],
+            "`eval_data` is read with the template setting of `data`: set `data.template`",
+        ),
         (["data=[a, b]", "data.weights=[1]"], "`data`: 1 `weights` for 2 paths: give one for each"),
         (["eval_every=5"], "override 'eval_every=5': `eval_every` needs records to evaluate on"),
         (["eval_fraction=0.1", "early_stopping.metric=loss"], "`early_stopping` needs `eval_every`"),
         (["eval_fraction=0.1", "best_metric=loss"], "override 'best_metric=loss': `best_metric` needs `eval_every`"),
         (["best_mode=max"], "override 'best_mode=max': `best_mode` has no effect without `best_metric`"),
-        (["schedule=constant", "min_lr_ratio=0.5"], "override 'min_lr_ratio=0.5': `min_lr_ratio` has no effect with `schedule: constant`"),
-        (["max_length=8192"], "override 'max_length=8192': `tokens_per_microbatch` (4096) must be at least `max_length` (8192)"),
-        (["tokens_per_microbatch=512"], "override 'tokens_per_microbatch=512': `tokens_per_microbatch` (512) must be at least"),
+        (
+            ["schedule=constant", "min_lr_ratio=0.5"],
+            "override 'min_lr_ratio=0.5': `min_lr_ratio` has no effect with `schedule: constant`",
+        ),
+        (
+            ["max_length=8192"],
+            "override 'max_length=8192': `tokens_per_microbatch` (4096) must be at least `max_length` (8192)",
+        ),
+        (
+            ["tokens_per_microbatch=512"],
+            "override 'tokens_per_microbatch=512': `tokens_per_microbatch` (512) must be at least",
+        ),
         (
             ["eval_fraction=0.1", "eval_every=2", "best_metric=acc", "best_mode=max", "early_stopping.metric=acc"],
             "override 'best_metric=acc': `best_metric` and `best_mode` differ from those of `early_stopping`",
@@ -340,13 +379,21 @@ def test_contradictions(refusal: Any, words: list[str], reason: str) -> None:
 def test_a_reference_for_a_method_without_one(load: Any, refusal: Any) -> None:
     alone = run_config(Options, {}, uses_reference=lambda options: False)
     for word in ("reference=base", "cache_reference=true"):
-        assert refusal(GOOD, word, kind=alone).startswith(f"override '{word}': `{word.partition('=')[0]}` has no effect")
+        assert refusal(GOOD, word, kind=alone).startswith(
+            f"override '{word}': `{word.partition('=')[0]}` has no effect"
+        )
         load(GOOD, word)
     load(GOOD, kind=alone)
 
 
 def test_the_same_options_without_the_contradiction(load: Any) -> None:
-    words = ["eval_fraction=0.1", "eval_every=2", "best_metric=acc", "best_mode=max", "early_stopping={metric: acc, mode: max}"]
+    words = [
+        "eval_fraction=0.1",
+        "eval_every=2",
+        "best_metric=acc",
+        "best_mode=max",
+        "early_stopping={metric: acc, mode: max}",
+    ]
     assert load(GOOD, *words).early_stopping.mode == "max"
     assert load(GOOD, "max_length=8192", "tokens_per_microbatch=8192").max_length == 8192
     assert load(GOOD, "schedule=constant").schedule == "constant"
@@ -370,11 +417,26 @@ _text = st.text(min_size=1, max_size=30).filter(lambda s: not any(0xD800 <= ord(
 _positive = st.floats(min_value=1e-300, max_value=1e300)
 
 
-@given(model=_text, paths=st.lists(_text, min_size=1, max_size=3), lr=_positive, beta=_positive, seed=st.integers(0, 2**32 - 1))
-def test_to_yaml_is_read_back_equal(tmp_path_factory: Any, model: str, paths: list[str], lr: float, beta: float, seed: int) -> None:
+@given(
+    model=_text,
+    paths=st.lists(_text, min_size=1, max_size=3),
+    lr=_positive,
+    beta=_positive,
+    seed=st.integers(0, 2**32 - 1),
+)
+def test_to_yaml_is_read_back_equal(
+    tmp_path_factory: Any, model: str, paths: list[str], lr: float, beta: float, seed: int
+) -> None:
     path = tmp_path_factory.mktemp("yaml") / "c.yaml"
     config = Run(
-        model=model, data=paths, output="null", lr=lr, seed=seed, schedule="constant", method=Options(beta=beta), lora=LoraConfig()
+        model=model,
+        data=paths,
+        output="null",
+        lr=lr,
+        seed=seed,
+        schedule="constant",
+        method=Options(beta=beta),
+        lora=LoraConfig(),
     )
     path.write_text(configfile.to_yaml(config), encoding="utf-8")
     assert configfile.load(Run, path, []) == config
@@ -419,7 +481,12 @@ def grpo(load: Any) -> Any:
 
 def test_a_config_with_old_names_means_the_same(grpo: Any) -> None:
     old = "method: {weigh: response, old_logp: recomputed, importance_cap: 2}\nrollout:\n  ahead: true\n  engine: vllm\n  vllm: {url: 'http://[::1]:1'}\n"
-    new = old.replace("weigh", "loss_average").replace("old_logp", "old_logprobs").replace("ahead", "asynchronous").replace("url", "urls")
+    new = (
+        old.replace("weigh", "loss_average")
+        .replace("old_logp", "old_logprobs")
+        .replace("ahead", "asynchronous")
+        .replace("url", "urls")
+    )
     assert grpo(old + "alarms: {action: tell}") == grpo(new + "alarms: {action: warn}") != grpo("")
     assert grpo(old) == grpo(old.replace("true", "1"))
     assert grpo("rollout: {vllm: {url: null}}") == grpo("alarms: null", "alarms={}", "rollout.ahead=false")
@@ -429,7 +496,9 @@ def test_a_config_with_old_names_means_the_same(grpo: Any) -> None:
 def test_an_old_name_is_refused_as_any_other(grpo: Any, refusal: Any) -> None:
     with pytest.raises(UserError, match=r"^c.yaml:5:20: `method.loss_average` must be one of .*, not 3$"):
         grpo("method: { weigh:   3}")
-    with pytest.raises(UserError, match=r"^override 'rollout.asynchronous=false': .* is given twice, first as 'rollout.ahead=true'$"):
+    with pytest.raises(
+        UserError, match=r"^override 'rollout.asynchronous=false': .* is given twice, first as 'rollout.ahead=true'$"
+    ):
         grpo("", "rollout.ahead=true", "rollout.asynchronous=false")
     with pytest.raises(UserError, match=r"^c.yaml:5:11: unknown key `rollout.ahead`"):
         grpo("rollout: {ahead: true, asynchronous: true}")
@@ -440,7 +509,10 @@ def test_old_names_are_shown_nowhere_and_lead_to_settings_that_exist() -> None:
     from preftune.methods import METHODS, find
 
     known = {row.key: row for name in METHODS for row in configschema.keys(find(name).config)}
-    assert set(earlier.SETTINGS.values()) | set(earlier.VALUES) <= known.keys() and not known.keys() & earlier.SETTINGS.keys()
+    assert (
+        set(earlier.SETTINGS.values()) | set(earlier.VALUES) <= known.keys()
+        and not known.keys() & earlier.SETTINGS.keys()
+    )
     for base, settings in earlier.BEFORE.items():
         kind = {"RunConfig": RunConfig, "DataConfig": DataConfig, "EndpointConfig": EndpointConfig}[base]
         assert settings.keys() <= kind.model_fields.keys()

@@ -39,7 +39,13 @@ from preftune.version import RELEASE
 from tests.test_house import FLOORS, ROOT, SOURCE
 from tests.tiny import ONLINE
 
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [
+    ROOT / "README.md",
+    ROOT / "CHANGELOG.md",
+    ROOT / "CONTRIBUTING.md",
+    ROOT / "SECURITY.md",
+    *sorted((ROOT / "docs").rglob("*.md")),
+]
 RECIPES = sorted((ROOT / "recipes").rglob("*.yaml"))
 STAND_INS = {"METHOD": "dpo", "CONFIG.yaml": "dpo.yaml", "CONFIG": "dpo.yaml", "key=value": "seed=1"}
 """What the pages write where a reader puts something of their own."""
@@ -96,7 +102,11 @@ def mistake(line: str, targets: set[str]) -> str | None:
     unknown = [word for word in rest if word.startswith("--") and word not in options(found)]
     if unknown and name not in ("train", "check", "config"):
         return f"no option {unknown[0]}"
-    return None if "--help" in rest else wrong_settings(name, [word for word in rest if not word.startswith("--") or word in unknown])
+    return (
+        None
+        if "--help" in rest
+        else wrong_settings(name, [word for word in rest if not word.startswith("--") or word in unknown])
+    )
 
 
 def options(command: click.Command) -> set[str]:
@@ -129,7 +139,9 @@ def beside_recipes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> set[str]:
 def test_every_command_that_is_told_works(path: Path, beside_recipes: set[str]) -> None:
     text = path.read_text(encoding="utf-8")
     with Path("my.py").open("a", encoding="utf-8") as file:  # has the page's functions, too
-        file.writelines(f"\n\n{code}" for code in re.findall(r"^```python\n(def .*?)^```", text, re.DOTALL | re.MULTILINE))
+        file.writelines(
+            f"\n\n{code}" for code in re.findall(r"^```python\n(def .*?)^```", text, re.DOTALL | re.MULTILINE)
+        )
     lines = list(told(text))
     assert lines or path.name in ("CHANGELOG.md", "api.md")
     assert {line: wrong for line in lines if (wrong := mistake(line, beside_recipes))} == {}
@@ -190,12 +202,16 @@ def test_links_lead_somewhere(path: Path) -> None:
 
 
 def test_a_dead_link_is_seen(tmp_path: Path) -> None:
-    (tmp_path / "a.md").write_text("# One, two\n[x](#one-two) [y](b.md) [z](#three) [w](https://example.org/gone) [v](a.md#one-two)")
+    (tmp_path / "a.md").write_text(
+        "# One, two\n[x](#one-two) [y](b.md) [z](#three) [w](https://example.org/gone) [v](a.md#one-two)"
+    )
     assert dead_links(tmp_path / "a.md") == ["b.md", "#three"]
 
 
 def test_every_page_is_linked_from_an_index_and_every_picture_from_a_page() -> None:
-    links = lambda path: {(path.parent / target).resolve() for target in re.findall(r"\]\(([^)\s#]+)", path.read_text(encoding="utf-8"))}
+    links = lambda path: {
+        (path.parent / target).resolve() for target in re.findall(r"\]\(([^)\s#]+)", path.read_text(encoding="utf-8"))
+    }
     studies = ROOT / "docs" / "studies" / "README.md"
     reference = ROOT / "docs" / "reference" / "README.md"
     assert {*(ROOT / "docs").glob("*.md"), studies, reference} <= links(ROOT / "README.md")
@@ -266,7 +282,9 @@ def test_a_name_of_another_tool_is_answered_with_ours(guide: str) -> None:
     wrong = {}
     for theirs, ours in rows_of_settings(GUIDES[guide]):
         for name, key in zip(theirs, ours, strict=False):
-            answers = {answer and answer.key for config, known in configs if key in known for answer in [meant(config, [name])]}
+            answers = {
+                answer and answer.key for config, known in configs if key in known for answer in [meant(config, [name])]
+            }
             if answers and key not in answers:
                 wrong[name] = f"{key}, not {answers}"
     assert wrong == {}
@@ -285,10 +303,14 @@ def test_configs_in_guides_are_valid(guide: str, tmp_path: Path) -> None:
 
 def test_the_list_of_packages_is_complete_and_in_the_order_of_their_layers() -> None:
     rows = re.findall(
-        r"^\| `([^|]+)` \| .+ \|$", page("docs/design.md").partition("\n## Packages\n")[2].partition("\n## ")[0], re.MULTILINE
+        r"^\| `([^|]+)` \| .+ \|$",
+        page("docs/design.md").partition("\n## Packages\n")[2].partition("\n## ")[0],
+        re.MULTILINE,
     )
     packages = [name for row in rows for name in row.split("`, `")]
-    there = {path.name.removesuffix(".py") for path in SOURCE.iterdir() if not path.name.startswith("__")} - {"languages"}
+    there = {path.name.removesuffix(".py") for path in SOURCE.iterdir() if not path.name.startswith("__")} - {
+        "languages"
+    }
     assert set(packages) == there and len(packages) == len(there)
     layers = {package: layer for layer, names in enumerate(FLOORS) for package in names}
     assert [layers[name] for name in packages] == sorted(layers[name] for name in packages)
@@ -332,13 +354,20 @@ def test_every_method_in_rounds_has_its_section() -> None:
 def test_the_configuration_page_has_every_setting_once() -> None:
     """A section with the settings of another names it in its row."""
     text = page(str(docs.CONFIGURATION))
-    rows = re.findall(r"^\| (?:(?:all|`.+?`) \| )?`([\w.]+)` \| [^`].*?(?:Same settings as `([\w.]+)`\.)? \|$", text, re.MULTILINE)
+    rows = re.findall(
+        r"^\| (?:(?:all|`.+?`) \| )?`([\w.]+)` \| [^`].*?(?:Same settings as `([\w.]+)`\.)? \|$", text, re.MULTILINE
+    )
     same = {key: other for key, other in rows if other}
 
     def place(key: str) -> str:
-        return next((place(other + key[len(section) :]) for section, other in same.items() if key.startswith(f"{section}.")), key)
+        return next(
+            (place(other + key[len(section) :]) for section, other in same.items() if key.startswith(f"{section}.")),
+            key,
+        )
 
-    assert same and {place(row.key) for method in METHODS.values() for row in keys(method.config)} - {"method"} == {key for key, _ in rows}
+    assert same and {place(row.key) for method in METHODS.values() for row in keys(method.config)} - {"method"} == {
+        key for key, _ in rows
+    }
     lines = [line for line in text.splitlines() if re.match(r"\| [`a]", line)]
     assert len(lines) == len(set(lines)) == len(rows)
 
@@ -355,7 +384,15 @@ def test_every_metric_of_online_methods_is_explained() -> None:
     told |= {f"coefficient_{name}" for name in ("kl", "penalty", "cost")} | {
         f"seconds_{name}" for name in ("sampling", "judging", "looking")
     }
-    told |= {"explained_variance", "repetition", "prompts_drawn", "sampled_tokens_per_second", "dense_reward", "pretraining_nll", "alarm"}
+    told |= {
+        "explained_variance",
+        "repetition",
+        "prompts_drawn",
+        "sampled_tokens_per_second",
+        "dense_reward",
+        "pretraining_nll",
+        "alarm",
+    }
     watched = page("docs/reference/online-methods.md").partition("\n## Metrics\n")[2].partition("\n## ")[0]
     assert len(named) > 6 and told - set(re.findall(r"`(\w+)`", watched)) == set()
 
@@ -399,7 +436,9 @@ def test_the_changelog_has_this_version_and_counts_right() -> None:
 
 @pytest.mark.parametrize("recipe", RECIPES, ids=short)
 def test_recipes_run_as_they_are_and_explain_every_key(recipe: Path) -> None:
-    lines = [line for line in recipe.read_text(encoding="utf-8").splitlines() if line.strip() and not line.startswith("#")]
+    lines = [
+        line for line in recipe.read_text(encoding="utf-8").splitlines() if line.strip() and not line.startswith("#")
+    ]
     assert [line for line in lines if not re.match(r" *\w+:.*  # \w", line)] == []
     name, config = resolve([str(recipe)])
     assert config.use == name and config.output == f"runs/{recipe.stem}"
@@ -421,14 +460,20 @@ def test_every_method_has_a_recipe() -> None:
 
 def test_the_site_is_built_whole(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mkdocs", "build", "--quiet", "--strict", "--site-dir", str(tmp_path)]
-    done = subprocess.run(command, cwd=ROOT, env={**os.environ, "NO_MKDOCS_2_WARNING": "1"}, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, cwd=ROOT, env={**os.environ, "NO_MKDOCS_2_WARNING": "1"}, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
     methods = (tmp_path / "reference" / "methods" / "index.html").read_text(encoding="utf-8")
     assert methods.count("<math") > 50 and "$$" not in methods
     pages = [path.read_text(encoding="utf-8") for path in tmp_path.rglob("*.html")]
-    assert {source for page in pages for source in re.findall(r'<(?:script|img|link)[^>]+(?:src|href)="(https?://[^"]+)', page)} <= {
-        address for page in pages for address in re.findall(r'rel="canonical" href="([^"]+)', page)
-    }, "nothing is loaded from elsewhere"
+    assert {
+        source
+        for page in pages
+        for source in re.findall(r'<(?:script|img|link)[^>]+(?:src|href)="(https?://[^"]+)', page)
+    } <= {address for page in pages for address in re.findall(r'rel="canonical" href="([^"]+)', page)}, (
+        "nothing is loaded from elsewhere"
+    )
     found = json.loads((tmp_path / "search" / "search_index.json").read_text(encoding="utf-8"))["docs"]
     assert any("偏好" in entry["text"] for entry in found) and any("reward model" in entry["text"] for entry in found)
 

@@ -23,7 +23,10 @@ from preftune.methods import METHODS, find
 
 def picked(values: dict[str, Any], wanted: Iterable[str]) -> dict[str, object]:
     """Those values that `wanted` names with dots."""
-    return {key: reduce(lambda inner, part: inner[part] if isinstance(inner, dict) else None, key.split("."), values) for key in wanted}
+    return {
+        key: reduce(lambda inner, part: inner[part] if isinstance(inner, dict) else None, key.split("."), values)
+        for key in wanted
+    }
 
 
 TRL = {
@@ -44,14 +47,24 @@ def fields(package: str, place: str) -> tuple[str, ...]:
         pytest.skip(f"{package} is not installed")
     *folders, name = place.split(".")
     path = Path(spec.submodule_search_locations[0]).joinpath(*folders).with_suffix(".py")
-    classes = [node for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef) and node.name == name]
-    return tuple(node.target.id for node in classes[0].body if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name))
+    classes = [
+        node for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef) and node.name == name
+    ]
+    return tuple(
+        node.target.id
+        for node in classes[0].body
+        if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name)
+    )
 
 
 def names(method: str) -> set[str]:
     """The settings of TRL's trainer for this method, with those of `transformers`."""
     own = [name for place in TRL[method] for name in fields("trl", f"trainer.{place}")]
-    return {*own, *fields("transformers", "training_args.TrainingArguments"), *fields("trl", "scripts.utils.ScriptArguments")}
+    return {
+        *own,
+        *fields("transformers", "training_args.TrainingArguments"),
+        *fields("trl", "scripts.utils.ScriptArguments"),
+    }
 
 
 def answer(method: str, name: str) -> str:
@@ -147,7 +160,9 @@ def test_a_setting_means_the_same_wherever_it_is_written(
         "Python": in_python(method, None, {**needed, name: value})[1],
         "convert": resolve([str(tmp_path / "converted.yaml")])[1],
     }
-    assert {way: picked(config.model_dump(mode="json"), wanted) for way, config in ways.items()} == dict.fromkeys(ways, wanted)
+    assert {way: picked(config.model_dump(mode="json"), wanted) for way, config in ways.items()} == dict.fromkeys(
+        ways, wanted
+    )
 
 
 def said(capsys: pytest.CaptureFixture[str], *words: str) -> str:

@@ -13,7 +13,14 @@ from tests.second_device import second_device
 def test_each_part_has_a_row_also_one_that_failed() -> None:
     rows = [
         {"part": "attention", "model": "", "gap": 1e-3, "right": True},
-        {"part": "train-lora", "model": LARGE, "pairs_per_s": 8.04, "peak_gb": 40.2, "predicted_gb": 41.0, "right": False},
+        {
+            "part": "train-lora",
+            "model": LARGE,
+            "pairs_per_s": 8.04,
+            "peak_gb": 40.2,
+            "predicted_gb": 41.0,
+            "right": False,
+        },
         {"part": "sample", "model": SMALL, "failed": "no room"},
     ]
     lines = table("one GPU", rows).splitlines()

@@ -93,15 +93,29 @@ def test_floors(path: Path) -> None:
 def reaches_out(module: ast.Module) -> list[str]:
     """Where a file names a module of an outer package: in an import or a text."""
     names = [*imported(module)]
-    names += [(node, node.value) for node in ast.walk(module) if isinstance(node, ast.Constant) and isinstance(node.value, str)]
-    return [f"line {getattr(node, 'lineno', 0)}: {name}" for node, name in names if re.match(rf"preftune\.({'|'.join(OUTER)})\b", name)]
+    names += [
+        (node, node.value)
+        for node in ast.walk(module)
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    ]
+    return [
+        f"line {getattr(node, 'lineno', 0)}: {name}"
+        for node, name in names
+        if re.match(rf"preftune\.({'|'.join(OUTER)})\b", name)
+    ]
 
 
 def test_the_core_does_not_know_the_outer_packages() -> None:
-    core = [path for path in FILES if room(path) not in {*OUTER, "__init__"} and str(path.relative_to(SOURCE)) not in TABLES_OF_PLACES]
+    core = [
+        path
+        for path in FILES
+        if room(path) not in {*OUTER, "__init__"} and str(path.relative_to(SOURCE)) not in TABLES_OF_PLACES
+    ]
     assert {short(path): lines for path in core if (lines := reaches_out(tree(path)))} == {}
     for path in TABLES_OF_PLACES:
-        assert not [name for _, name in imported(tree(SOURCE / path)) if name.split(".")[1:2] and name.split(".")[1] in OUTER]
+        assert not [
+            name for _, name in imported(tree(SOURCE / path)) if name.split(".")[1:2] and name.split(".")[1] in OUTER
+        ]
 
 
 @pytest.mark.parametrize(
@@ -123,7 +137,8 @@ def test_a_way_out_of_the_core_is_seen(line: str) -> None:
 def test_a_reach_up_is_seen(line: str) -> None:
     assert floor_breaches("models", ast.parse(line))
     assert not floor_breaches(
-        "models", ast.parse("from preftune.errors import UserError\nfrom preftune.models.load import x\nimport preftune")
+        "models",
+        ast.parse("from preftune.errors import UserError\nfrom preftune.models.load import x\nimport preftune"),
     )
 
 
@@ -142,12 +157,16 @@ def import_circles(modules: dict[str, ast.Module]) -> list[set[str]]:
         for targets in reached.values():
             if middle in targets:
                 targets |= reached[middle]
-    circles = [{other for other in reached[name] if name in reached[other]} for name in modules if name in reached[name]]
+    circles = [
+        {other for other in reached[name] if name in reached[other]} for name in modules if name in reached[name]
+    ]
     return [circle for number, circle in enumerate(circles) if circle not in circles[:number]]
 
 
 def test_no_import_circles() -> None:
-    dotted = lambda path: ".".join(("preftune", *path.relative_to(SOURCE).with_suffix("").parts)).removesuffix(".__init__")
+    dotted = lambda path: ".".join(("preftune", *path.relative_to(SOURCE).with_suffix("").parts)).removesuffix(
+        ".__init__"
+    )
     assert import_circles({dotted(path): tree(path) for path in FILES}) == []
 
 
@@ -168,7 +187,9 @@ def light_modules() -> list[str]:
         for path in sorted((SOURCE / folder).rglob("*.py")):
             if {"migrations", "app"} & set(path.parts):
                 continue
-            names.append(".".join(("preftune", *path.relative_to(SOURCE).with_suffix("").parts)).removesuffix(".__init__"))
+            names.append(
+                ".".join(("preftune", *path.relative_to(SOURCE).with_suffix("").parts)).removesuffix(".__init__")
+            )
     return names
 
 
@@ -210,12 +231,24 @@ def test_the_budget_would_see_torch() -> None:
 
 LOSSES = [path for path in FILES if room(path) == "losses" and path.name != "__init__.py"]
 PURE = {"__future__", "torch", "math", "typing", "dataclasses", "collections", "functools", "enum", "itertools"}
-WAITING = {"item", "tolist", "cpu", "cuda", "numpy", "backward", "step"}  # these move data, wait for a device, or change something
+WAITING = {
+    "item",
+    "tolist",
+    "cpu",
+    "cuda",
+    "numpy",
+    "backward",
+    "step",
+}  # these move data, wait for a device, or change something
 SPEAKING = {"print", "open", "input", "eval", "exec"}
 
 
 def impurities(module: ast.Module) -> list[str]:
-    wrong = [name for _, name in imported(module) if name.split(".")[0] not in PURE and not name.startswith("preftune.losses")]
+    wrong = [
+        name
+        for _, name in imported(module)
+        if name.split(".")[0] not in PURE and not name.startswith("preftune.losses")
+    ]
     for node in ast.walk(module):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in WAITING:
             wrong.append(f"line {node.lineno}: .{node.func.attr}()")
@@ -236,7 +269,8 @@ def test_losses_are_pure(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "line", ["import os", "from preftune.models import load", "x.item()", "print(1)", "import transformers", "loss.backward()"]
+    "line",
+    ["import os", "from preftune.models import load", "x.item()", "print(1)", "import transformers", "loss.backward()"],
 )
 def test_an_impurity_is_seen(line: str) -> None:
     assert impurities(ast.parse(line))
@@ -244,7 +278,11 @@ def test_an_impurity_is_seen(line: str) -> None:
 
 @pytest.mark.parametrize("path", LOSSES, ids=short)
 def test_public_functions_of_losses_have_docstrings(path: Path) -> None:
-    public = [node for node in ast.walk(tree(path)) if isinstance(node, ast.FunctionDef | ast.ClassDef) and not node.name.startswith("_")]
+    public = [
+        node
+        for node in ast.walk(tree(path))
+        if isinstance(node, ast.FunctionDef | ast.ClassDef) and not node.name.startswith("_")
+    ]
     assert [node.name for node in public if not ast.get_docstring(node)] == []
 
 
@@ -262,15 +300,25 @@ def machinery(module: ast.Module) -> list[str]:
     wrong = [name for _, name in imported(module) if name.split(".")[0] in COMPILERS]
     for node in ast.walk(module):
         targets = node.targets if isinstance(node, ast.Assign) else []
-        wrong += [f"line {node.lineno}: {ast.unparse(x)}" for x in targets if isinstance(x, ast.Attribute) and x.attr == "__class__"]
+        wrong += [
+            f"line {node.lineno}: {ast.unparse(x)}"
+            for x in targets
+            if isinstance(x, ast.Attribute) and x.attr == "__class__"
+        ]
     return wrong
 
 
 def test_only_cpu_compiles_and_rewrites_classes() -> None:
-    assert {short(path): lines for path in FILES if "cpu" not in path.parts and path != SECCOMP and (lines := machinery(tree(path)))} == {}
+    assert {
+        short(path): lines
+        for path in FILES
+        if "cpu" not in path.parts and path != SECCOMP and (lines := machinery(tree(path)))
+    } == {}
 
 
-@pytest.mark.parametrize("line", ["import ctypes", "from numba import njit", "def f():\n    import llvmlite.ir", "x.__class__ = Faster"])
+@pytest.mark.parametrize(
+    "line", ["import ctypes", "from numba import njit", "def f():\n    import llvmlite.ir", "x.__class__ = Faster"]
+)
 def test_machinery_is_seen(line: str) -> None:
     assert machinery(ast.parse(line)) and not machinery(ast.parse("name = x.__class__.__name__"))
 
@@ -282,8 +330,16 @@ def named(module: ast.Module, names: set[str], also_words: set[str] = frozenset(
     """Where a method's name stands as a literal; one that is also a word of another vocabulary only where a name is compared with it."""
     found = []
     for node in ast.walk(module):
-        literals = [n for n in ast.walk(node) if isinstance(n, ast.Constant) and isinstance(n.value, str) and n.value in names]
-        sides = [node.left, *node.comparators] if isinstance(node, ast.Compare) else [node.subject] if isinstance(node, ast.Match) else []
+        literals = [
+            n for n in ast.walk(node) if isinstance(n, ast.Constant) and isinstance(n.value, str) and n.value in names
+        ]
+        sides = (
+            [node.left, *node.comparators]
+            if isinstance(node, ast.Compare)
+            else [node.subject]
+            if isinstance(node, ast.Match)
+            else []
+        )
         if isinstance(node, ast.Constant):
             found += [f"line {n.lineno}: {n.value!r}" for n in literals if n.value not in also_words]
         elif any(re.fullmatch(r"(.*\.)?(use|\w*name|method)", ast.unparse(side)) for side in sides):
@@ -297,7 +353,9 @@ def test_no_method_is_named_outside_methods() -> None:
 
     on_records = {name: method for name, method in METHODS.items() if method.loss}
     assert on_records
-    also_words = {method.loss.model for method in on_records.values()} | set(FORMATS) | METHODS.keys() - on_records.keys()
+    also_words = (
+        {method.loss.model for method in on_records.values()} | set(FORMATS) | METHODS.keys() - on_records.keys()
+    )
     may_name = ("losses", "methods", "experiments", "convert")  # the last one says which method another tool's word is
     paths = [path for path in FILES if room(path) not in may_name and path.name != "methods.py"]
     found = {short(path): lines for path in paths if (lines := named(tree(path), set(METHODS), also_words))}
@@ -320,11 +378,17 @@ PICKLES = {"pickle", "cPickle", "cloudpickle", "dill", "joblib", "shelve", "mars
 
 
 def unsafe(module: ast.Module) -> list[str]:
-    wrong = [name for _, name in imported(module) if name.split(".")[0] in PICKLES or name in ("torch.load", "torch.save")]
+    wrong = [
+        name for _, name in imported(module) if name.split(".")[0] in PICKLES or name in ("torch.load", "torch.save")
+    ]
     for node in ast.walk(module):
         if isinstance(node, ast.Attribute) and ast.unparse(node) in ("torch.load", "torch.save"):
             wrong.append(f"line {node.lineno}: {ast.unparse(node)}")
-        if isinstance(node, ast.keyword) and node.arg in ("trust_remote_code", "allow_pickle") and ast.unparse(node.value) != "False":
+        if (
+            isinstance(node, ast.keyword)
+            and node.arg in ("trust_remote_code", "allow_pickle")
+            and ast.unparse(node.value) != "False"
+        ):
             wrong.append(f"line {node.value.lineno}: {ast.unparse(node)}")
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in ("eval", "exec"):
             wrong.append(f"line {node.lineno}: {node.func.id}")
@@ -338,7 +402,14 @@ def test_no_pickle_and_no_remote_code() -> None:
 
 @pytest.mark.parametrize(
     "line",
-    ["import pickle", "from torch import load", "torch.load(p)", "f(trust_remote_code=True)", "np.load(p, allow_pickle=x)", "eval(s)"],
+    [
+        "import pickle",
+        "from torch import load",
+        "torch.load(p)",
+        "f(trust_remote_code=True)",
+        "np.load(p, allow_pickle=x)",
+        "eval(s)",
+    ],
 )
 def test_an_unsafe_line_is_seen(line: str) -> None:
     assert unsafe(ast.parse(line))

@@ -11,7 +11,19 @@ from string import Formatter
 import polib
 import pytest
 
-from preftune.language import CATALOGUES, LANGUAGES, Message, from_json, language, listed, plural, speaking, spoken, t, to_json
+from preftune.language import (
+    CATALOGUES,
+    LANGUAGES,
+    Message,
+    from_json,
+    language,
+    listed,
+    plural,
+    speaking,
+    spoken,
+    t,
+    to_json,
+)
 from tests.catalogue import helps, known_words, messages, order
 
 SAME = {"{n} GB", "README.md"}
@@ -26,11 +38,17 @@ def fields(text: str) -> set[str | None]:
 @pytest.mark.parametrize("code", sorted(set(LANGUAGES) - {"en"}))
 def test_every_message_is_translated(code: str) -> None:
     entries = list(polib.pofile(str(CATALOGUES / f"{code}.po")))
-    known = {(entry.msgid, entry.msgid_plural) if entry.msgid_plural else (entry.msgid,) for entry in entries if entry.translated()}
+    known = {
+        (entry.msgid, entry.msgid_plural) if entry.msgid_plural else (entry.msgid,)
+        for entry in entries
+        if entry.translated()
+    }
     fix = "run python -m tests.catalogue, and translate the new entries"
     assert {forms: file for forms, file in messages().items() if forms not in known and forms[0] not in SAME} == {}, fix
     assert {text for text in helps() if (text,) not in known} == set(), fix
-    assert [entry.msgid for entry in entries if (entry.msgid,) not in messages() and entry.msgid not in known_words()] == [], fix
+    assert [
+        entry.msgid for entry in entries if (entry.msgid,) not in messages() and entry.msgid not in known_words()
+    ] == [], fix
 
 
 @pytest.mark.parametrize("code", sorted(set(LANGUAGES) - {"en"}))
@@ -41,7 +59,9 @@ def test_each_translation_is_listed_once_and_keeps_its_fields(code: str) -> None
     assert [entry.msgstr for entry in entries if half.search(re.sub("preftune [^。]*", "", entry.msgstr))] == []
     texts = {entry.msgid: [entry.msgstr, *entry.msgstr_plural.values()] for entry in entries}
     wrong = [
-        one for one, others in texts.items() if re.search(r"{\w", one) and any(fields(one) != fields(other) for other in others if other)
+        one
+        for one, others in texts.items()
+        if re.search(r"{\w", one) and any(fields(one) != fields(other) for other in others if other)
     ]
     assert wrong == []
 
@@ -50,7 +70,12 @@ def test_a_message_is_text_that_can_be_said_in_other_languages() -> None:
     fix = t("Did you mean {near}?", "`lr`")
     message = t("{where}: {what}", "a.yaml:3", t("unknown key `{name}`", "learning_rat")) + " " + fix
     assert message == "a.yaml:3: unknown key `learning_rat` Did you mean `lr`?"
-    for same in (message, copy.deepcopy(message), pickle.loads(pickle.dumps(message)), from_json(json.loads(json.dumps(to_json(message))))):
+    for same in (
+        message,
+        copy.deepcopy(message),
+        pickle.loads(pickle.dumps(message)),
+        from_json(json.loads(json.dumps(to_json(message)))),
+    ):
         with speaking("zh"):
             assert t(same) == "a.yaml:3: 没有 `learning_rat` 这个配置项 是不是想写 `lr`？"
         assert t(same) == message
@@ -73,14 +98,21 @@ def test_numbers_decide_about_words() -> None:
 
 @pytest.mark.parametrize(
     ("locale", "code"),
-    [({"LANG": "zh_CN.UTF-8"}, "zh"), ({"LANG": "zh_CN.UTF-8", "LC_ALL": "C"}, "en"), ({"LANG": "fr_FR"}, "en"), ({}, "en")],
+    [
+        ({"LANG": "zh_CN.UTF-8"}, "zh"),
+        ({"LANG": "zh_CN.UTF-8", "LC_ALL": "C"}, "en"),
+        ({"LANG": "fr_FR"}, "en"),
+        ({}, "en"),
+    ],
 )
 def test_the_terminal_chooses_its_language(locale: dict[str, str], code: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("LC_ALL", "LC_MESSAGES", "LANG"):
         monkeypatch.delenv(name, raising=False)
     for name, value in locale.items():
         monkeypatch.setenv(name, value)
-    assert language() == "en" and isinstance(t("Loss"), Message) and t("Loss") == "Loss", "what a run writes into its files is English"
+    assert language() == "en" and isinstance(t("Loss"), Message) and t("Loss") == "Loss", (
+        "what a run writes into its files is English"
+    )
     assert spoken(t("Loss")) == {"en": "Loss", "zh": "损失"}[code]
     with speaking():
         assert language() == code

@@ -55,7 +55,9 @@ def figures(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
 @pytest.mark.long
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_killed_run_ends_with_the_numbers_of_the_release_that_began_it(release: str, name: str, left: dict[str, Path]) -> None:
+def test_a_killed_run_ends_with_the_numbers_of_the_release_that_began_it(
+    release: str, name: str, left: dict[str, Path]
+) -> None:
     expected = json.loads((left[release] / "expected.json").read_text())
     said = command(left[release], *expected["commands"][name].split())
     assert "Resuming after step" in said

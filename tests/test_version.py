@@ -19,15 +19,29 @@ FIRST, SECOND = "2026-01-02T03:04:05Z", "2026-01-02T04:04:05Z"
 
 
 def git(folder: Path, *words: str, time: str = FIRST) -> str:
-    person = {f"GIT_{who}_{what}": f"{what.lower()}@example.org" for who in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")}
-    environment = {"PATH": "/usr/bin:/bin", "HOME": str(folder), "GIT_COMMITTER_DATE": time, "GIT_AUTHOR_DATE": time, **person}
-    return subprocess.run(["git", *words], cwd=folder, env=environment, capture_output=True, text=True, check=True).stdout.strip()
+    person = {
+        f"GIT_{who}_{what}": f"{what.lower()}@example.org"
+        for who in ("AUTHOR", "COMMITTER")
+        for what in ("NAME", "EMAIL")
+    }
+    environment = {
+        "PATH": "/usr/bin:/bin",
+        "HOME": str(folder),
+        "GIT_COMMITTER_DATE": time,
+        "GIT_AUTHOR_DATE": time,
+        **person,
+    }
+    return subprocess.run(
+        ["git", *words], cwd=folder, env=environment, capture_output=True, text=True, check=True
+    ).stdout.strip()
 
 
 def built(folder: Path) -> str:
     """What the build of a package in this folder is told."""
     code = "import runpy, sys; print(runpy.run_path(sys.argv[1])['of_source']())"
-    return subprocess.run([sys.executable, "-S", "-c", code, folder / FILE], capture_output=True, text=True, check=True).stdout.strip()
+    return subprocess.run(
+        [sys.executable, "-S", "-c", code, folder / FILE], capture_output=True, text=True, check=True
+    ).stdout.strip()
 
 
 @pytest.fixture

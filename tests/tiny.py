@@ -43,7 +43,12 @@ ARCHITECTURES: dict[str, dict[str, Any]] = {
     "qwen2": {},
     "qwen3": {},
     "mistral": {"sliding_window": 6},
-    "gemma2": {"sliding_window": 6, "query_pre_attn_scalar": 8, "attn_logit_softcapping": 5.0, "final_logit_softcapping": 3.0},
+    "gemma2": {
+        "sliding_window": 6,
+        "query_pre_attn_scalar": 8,
+        "attn_logit_softcapping": 5.0,
+        "final_logit_softcapping": 3.0,
+    },
     "gemma3_text": {"sliding_window": 6, "query_pre_attn_scalar": 8},
     "phi3": {"pad_token_id": 0},
     "gpt2": {"n_embd": 32, "n_layer": 2, "n_head": 4, "n_positions": 256},
@@ -57,7 +62,17 @@ def tokenizer(*, template: str | None = TEMPLATE, bos: bool = False, pad: str = 
     """A byte-level tokenizer of 320 tokens; pad is the end-of-turn token unless another is named, as many models have it."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     vocab = {token: i for i, token in enumerate([*SPECIAL, *alphabet])}
-    merges = [("t", "h"), ("th", "e"), ("Ġ", "t"), ("i", "n"), ("a", "n"), ("Ġ", "a"), (".", "Ċ"), ("Ċ", "Ċ"), (":", "Ġ")]
+    merges = [
+        ("t", "h"),
+        ("th", "e"),
+        ("Ġ", "t"),
+        ("i", "n"),
+        ("a", "n"),
+        ("Ġ", "a"),
+        (".", "Ċ"),
+        ("Ċ", "Ċ"),
+        (":", "Ġ"),
+    ]
     for a, b in merges:
         vocab[a + b] = len(vocab)
     inner = Tokenizer(models.BPE(vocab=vocab, merges=merges, unk_token="<unk>"))
@@ -112,7 +127,9 @@ def save_with_other_tokens(path: Path) -> Path:
     return path
 
 
-def record(prompt: int, responses: tuple[int, ...], *, seed: int = 0, vocab: int = 320, name: str = "") -> TokenizedRecord:
+def record(
+    prompt: int, responses: tuple[int, ...], *, seed: int = 0, vocab: int = 320, name: str = ""
+) -> TokenizedRecord:
     """A record of random tokens; the first response is the best, rated 1 and labelled desirable, each next one is rated a quarter less."""
     rng = np.random.default_rng(seed)
     n = len(responses)

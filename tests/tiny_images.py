@@ -20,7 +20,14 @@ TEXT = {
     "vocab_size": 340, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4,
     "num_key_value_heads": 2, "max_position_embeddings": 512, "head_dim": 8, "bos_token_id": 1, "eos_token_id": 2, "pad_token_id": 2,
 }  # fmt: skip
-SEEN = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2, "image_size": 32, "patch_size": 8}
+SEEN = {
+    "hidden_size": 16,
+    "intermediate_size": 32,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "image_size": 32,
+    "patch_size": 8,
+}
 
 
 def _llava(tokenizer: Any) -> tuple[dict[str, Any], Any]:
@@ -41,7 +48,12 @@ def _idefics3(tokenizer: Any) -> tuple[dict[str, Any], Any]:
     from transformers import Idefics3ImageProcessor, Idefics3Processor
 
     image = tokenizer.convert_tokens_to_ids("<image>")
-    config = {"vision_config": SEEN, "text_config": {"model_type": "llama", **TEXT}, "image_token_id": image, "scale_factor": 2}
+    config = {
+        "vision_config": SEEN,
+        "text_config": {"model_type": "llama", **TEXT},
+        "image_token_id": image,
+        "scale_factor": 2,
+    }
     reader = Idefics3ImageProcessor(size={"longest_edge": 64}, max_image_size={"longest_edge": 32})
     return config, Idefics3Processor(reader, tokenizer, image_seq_len=4)
 
@@ -50,19 +62,37 @@ def _gemma3(tokenizer: Any) -> tuple[dict[str, Any], Any]:
     from transformers import Gemma3ImageProcessor, Gemma3Processor
 
     tokens = {name: tokenizer.convert_tokens_to_ids(token) for name, token in GEMMA.items()}
-    text = {**TEXT, "sliding_window": 8, "query_pre_attn_scalar": 8, "layer_types": ["sliding_attention", "full_attention"]}
+    text = {
+        **TEXT,
+        "sliding_window": 8,
+        "query_pre_attn_scalar": 8,
+        "layer_types": ["sliding_attention", "full_attention"],
+    }
     config = {
         "vision_config": SEEN, "text_config": text, "mm_tokens_per_image": 4, "boi_token_index": tokens["boi_token"],
         "eoi_token_index": tokens["eoi_token"], "image_token_index": tokens["image_token"],
     }  # fmt: skip
-    return config, Gemma3Processor(Gemma3ImageProcessor(size={"height": 32, "width": 32}), tokenizer, image_seq_length=4)
+    return config, Gemma3Processor(
+        Gemma3ImageProcessor(size={"height": 32, "width": 32}), tokenizer, image_seq_length=4
+    )
 
 
 def _qwen2_vl(tokenizer: Any) -> tuple[dict[str, Any], Any]:
     from transformers import Qwen2VLImageProcessor
 
-    ids = {name: tokenizer.convert_tokens_to_ids(f"<|{name}|>") for name in ("image_pad", "video_pad", "vision_start", "vision_end")}
-    vision = {"depth": 2, "embed_dim": 16, "hidden_size": 32, "num_heads": 2, "mlp_ratio": 2, "patch_size": 4, "spatial_merge_size": 2}
+    ids = {
+        name: tokenizer.convert_tokens_to_ids(f"<|{name}|>")
+        for name in ("image_pad", "video_pad", "vision_start", "vision_end")
+    }
+    vision = {
+        "depth": 2,
+        "embed_dim": 16,
+        "hidden_size": 32,
+        "num_heads": 2,
+        "mlp_ratio": 2,
+        "patch_size": 4,
+        "spatial_merge_size": 2,
+    }
     rope = {"rope_type": "default", "mrope_section": [2, 1, 1], "rope_theta": 10000.0}
     config = {
         "vision_config": vision, "text_config": {**TEXT, "rope_parameters": rope}, "image_token_id": ids["image_pad"],
@@ -79,7 +109,11 @@ FAMILIES = {
     "llava": (_llava, "<image>", ["<image>"]),
     "idefics3": (_idefics3, "<image>", ["<image>", *(f"<{name}>" for name in _OF_IDEFICS.split())]),
     "gemma3": (_gemma3, "<start_of_image>", [*GEMMA.values()]),
-    "qwen2_vl": (_qwen2_vl, "<|vision_start|><|image_pad|><|vision_end|>", [f"<|{name}|>" for name in _OF_QWEN.split()]),
+    "qwen2_vl": (
+        _qwen2_vl,
+        "<|vision_start|><|image_pad|><|vision_end|>",
+        [f"<|{name}|>" for name in _OF_QWEN.split()],
+    ),
 }
 """What makes a model of each family, what its chat template writes for an image, and its own tokens."""
 

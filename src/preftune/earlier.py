@@ -34,7 +34,9 @@ class Earlier(MetaPathFinder, Loader):
         return ModuleSpec(name, self) if _place(name) else None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(_place(module.__name__))  # Python takes what stands there afterwards
+        sys.modules[module.__name__] = import_module(
+            _place(module.__name__)
+        )  # Python takes what stands there afterwards
 
 
 def _place(name: str) -> str:

@@ -30,7 +30,15 @@ def test_labels_through_the_api(tmp_path) -> None:
     with ai_feedback.judge() as address:
         for name, options in {"both": [], "one": ["--one-order"]}.items():
             output = tmp_path / f"{name}.jsonl"
-            words = [tmp_path / "pairs.jsonl", "--model", address, "--principles", tmp_path / "principles.yml", "--output", output]
+            words = [
+                tmp_path / "pairs.jsonl",
+                "--model",
+                address,
+                "--principles",
+                tmp_path / "principles.yml",
+                "--output",
+                output,
+            ]
             assert run(["label", *map(str, words), *options]) == 0
             records = [json.loads(line) for line in output.read_text().splitlines()]
             outcomes = {record["comparisons"][0].get("outcome", 1) for record in records}
@@ -64,7 +72,10 @@ def results(last: float, both: float) -> list[dict[str, object]]:
         rounds = [[(float(words) + 0.1 * (n % 3), 1.0) for words in steps] for n in range(60)]
         right = lambda share: [1.0] * round(1000 * share) + [0.0] * round(1000 * (1 - share))
         labels = {name: {"labels": 0.8, "right": right(both if name == "both" else 0.7)} for name in ai_feedback.ARMS}
-        texts = [{"text": f"advert {n}", "meta": {"round": n, "principle": "pressure", "critique": "urgent"}} for n in range(5)]
+        texts = [
+            {"text": f"advert {n}", "meta": {"round": n, "principle": "pressure", "critique": "urgent"}}
+            for n in range(5)
+        ]
         example = {"prompt": "blue skirt", "responses": texts}
         made.append({"seed": seed, "example": example, "rounds": rounds, "sets": [labels], "cpu_seconds": 60.0})
     return made
@@ -73,7 +84,11 @@ def results(last: float, both: float) -> list[dict[str, object]]:
 def test_the_verdict_and_the_page_follow_the_results(tmp_path) -> None:
     good, null = results(0, 0.8), results(4, 0.7)
     assert set(ai_feedback.verdict(good).values()) == {True}
-    assert ai_feedback.verdict(null) == {"fewer forbidden words": False, "coverage kept": True, "both orders are better": False}
+    assert ai_feedback.verdict(null) == {
+        "fewer forbidden words": False,
+        "coverage kept": True,
+        "both orders are better": False,
+    }
     (tmp_path / ai_feedback_page.PAGE).write_text("<!-- study -->\n<!-- /study -->\n")
     text = ai_feedback_page.write(good, tmp_path).read_text()
     assert "-4.00 words per advert" in text and "+10.0 points" in text and "**not met**" not in text

@@ -67,7 +67,9 @@ def test_no_response_of_trl_ends_early(options, monkeypatch):
 
     file, seen, whole = options.folder / "model" / "generation_config.json", [], GRPOTrainer._generate_single_turn
     told = json.loads(file.read_text()) if file.exists() else {}
-    file.write_text(json.dumps(told | {"eos_token_id": list(range(0, 320, 2))}))  # every second token would end a response
+    file.write_text(
+        json.dumps(told | {"eos_token_id": list(range(0, 320, 2))})
+    )  # every second token would end a response
 
     def spied(self, *args, **kwargs):
         found = whole(self, *args, **kwargs)

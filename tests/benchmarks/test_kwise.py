@@ -32,11 +32,19 @@ def args(tmp_path_factory):
     save_model(LanguageModel(tiny.model()), tokenizer, folder / "policy")
     torch.manual_seed(0)
     save_model(RewardModel(tiny.model()), tokenizer, folder / "reward")
-    tokenized = [tiny.record(prompt, responses, seed=prompt) for prompt, responses in ((9, (4, 7, 2)), (5, (6, 3, 5)), (12, (2, 2, 8)))]
+    tokenized = [
+        tiny.record(prompt, responses, seed=prompt)
+        for prompt, responses in ((9, (4, 7, 2)), (5, (6, 3, 5)), (12, (2, 2, 8)))
+    ]
     rows = [{"prompt": t.prompt.tolist(), "responses": [r.tolist() for r in t.responses]} for t in tokenized]
     (folder / "rows.json").write_text(json.dumps(rows))
     return SimpleNamespace(
-        folder=folder, rows=folder / "rows.json", prompts_per_microbatch=3, steps=2, prompts_per_step=3, precision="fp32"
+        folder=folder,
+        rows=folder / "rows.json",
+        prompts_per_microbatch=3,
+        steps=2,
+        prompts_per_step=3,
+        precision="fp32",
     )
 
 
@@ -55,7 +63,10 @@ def test_both_sides_have_one_loss_and_gradient(args, name):
 
 def test_a_plain_side_that_reads_one_token_off_is_seen(args, monkeypatch):
     shifted = lambda learner, model, batch, ids, mask: torch.cat(
-        [torch.log_softmax(model(ids).logits, -1)[i, p : p + r].amax(-1) for i, (_, p, _, r) in enumerate(batch.layout.rows())]
+        [
+            torch.log_softmax(model(ids).logits, -1)[i, p : p + r].amax(-1)
+            for i, (_, p, _, r) in enumerate(batch.layout.rows())
+        ]
     )
     monkeypatch.setattr(kwise.PlainLearner, "_logprobs", shifted)
     found = compared(args, "sft")
@@ -64,7 +75,8 @@ def test_a_plain_side_that_reads_one_token_off_is_seen(args, monkeypatch):
 
 def test_a_side_says_what_went_through_the_model(args):
     sides = {
-        side: kwise.one_side(side, SimpleNamespace(**{**vars(args), "steps": 1}, method="dpo")) for side in (kwise.PREFTUNE, kwise.PLAIN)
+        side: kwise.one_side(side, SimpleNamespace(**{**vars(args), "steps": 1}, method="dpo"))
+        for side in (kwise.PREFTUNE, kwise.PLAIN)
     }
     assert sides[kwise.PREFTUNE]["tokens"] == [9 + 13 + 5 + 14 + 12 + 12]
     assert sides[kwise.PLAIN]["tokens"] == [9 * (12 + 8)]

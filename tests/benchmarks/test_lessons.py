@@ -13,7 +13,9 @@ from benchmarks.common import ROOT
 def test_a_recipe_gets_a_seed_and_other_questions(tmp_path: Path) -> None:
     recipe = yaml.safe_load((ROOT / "recipes" / "know.yml").read_text())
     made = lessons.with_seed(recipe, tmp_path / "know", 4)
-    lines = lambda folder: [(folder / name).read_text().splitlines() for name in ("capitals.jsonl", "more-capitals.jsonl")]
+    lines = lambda folder: [
+        (folder / name).read_text().splitlines() for name in ("capitals.jsonl", "more-capitals.jsonl")
+    ]
     (shipped, others), (taught, tested) = lines(ROOT / "recipes"), lines(tmp_path)
     assert sorted(taught + tested) == sorted(shipped + others) and len(taught) == len(shipped)
     assert 0 < len({*taught} - {*shipped}) < len(tested)
@@ -29,4 +31,8 @@ def test_results_fill_the_page_and_decide_the_criterion(tmp_path: Path) -> None:
     assert list(lessons.verdict([seed, seed]).values()) == [True, True, True, False]
     (tmp_path / "lessons.md").write_text("<!-- study -->\n<!-- /study -->\n")
     text = lessons.write([seed, seed], tmp_path).read_text()
-    assert "| `rlhf.yml` | friendly, PPO | 20% (20% to 20%) | 90% (90% to 90%) |" in text and "+80.0 points" in text and "{" not in text
+    assert (
+        "| `rlhf.yml` | friendly, PPO | 20% (20% to 20%) | 90% (90% to 90%) |" in text
+        and "+80.0 points" in text
+        and "{" not in text
+    )

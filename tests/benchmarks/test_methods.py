@@ -16,8 +16,22 @@ from tests.tiny import ON_RECORDS
 @pytest.fixture
 def bench(tmp_path):
     """Some bundled pairs, and a folder."""
-    settings = {"model": "m", "data": "sample:hh_pairs", "output": tmp_path / "out", "records": 20, "held_out": 10, "steps": 2}
-    settings |= {"prompts_per_step": 8, "max_length": 512, "tokens_per_microbatch": 1024, "save_every": 1, "written": 4, "new_tokens": 8}
+    settings = {
+        "model": "m",
+        "data": "sample:hh_pairs",
+        "output": tmp_path / "out",
+        "records": 20,
+        "held_out": 10,
+        "steps": 2,
+    }
+    settings |= {
+        "prompts_per_step": 8,
+        "max_length": 512,
+        "tokens_per_microbatch": 1024,
+        "save_every": 1,
+        "written": 4,
+        "new_tokens": 8,
+    }
     return methods.Bench(Namespace(**settings, precision="auto", keep=False))
 
 
@@ -56,19 +70,34 @@ def test_results_of_other_settings_are_not_mixed_in(bench):
 def test_a_finished_row_is_not_trained_again_and_a_started_one_goes_on(bench, monkeypatch):
     bench.prepare()
     seen = []
-    monkeypatch.setattr(methods.Bench, "train", lambda self, method, model, output, *rest: seen.append(f"start from {model}") or {})
-    monkeypatch.setattr(methods.Bench, "row", lambda self, method, *rest: seen.append(method.name) or self.result(method.name).touch())
+    monkeypatch.setattr(
+        methods.Bench, "train", lambda self, method, model, output, *rest: seen.append(f"start from {model}") or {}
+    )
+    monkeypatch.setattr(
+        methods.Bench, "row", lambda self, method, *rest: seen.append(method.name) or self.result(method.name).touch()
+    )
     meter = Namespace(at=lambda done, note: None)
     methods.measure(bench, ["sft", "dpo"], meter)
     methods.measure(bench, ["sft", "dpo", "reward"], meter)
-    assert seen == ["start from m", "sft", "dpo", "start from m", "reward"]  # nothing made the start here, so it is asked for again
+    assert seen == [
+        "start from m",
+        "sft",
+        "dpo",
+        "start from m",
+        "reward",
+    ]  # nothing made the start here, so it is asked for again
 
 
 # --- the page -------------------------------------------------------------------------------------------------------------------
 
 
 def estimate(value, reach=0.1):
-    return {"value": value, "low": None if reach is None else value - reach, "high": None if reach is None else value + reach, "n": 100}
+    return {
+        "value": value,
+        "low": None if reach is None else value - reach,
+        "high": None if reach is None else value + reach,
+        "n": 100,
+    }
 
 
 @pytest.fixture
@@ -78,7 +107,13 @@ def results(tmp_path):
     folder.mkdir()
     setup = {"model": "m", "data": "pairs.jsonl", "steps": 24, "prompts_per_step": 8, "records": 192, "max_length": 512}
     (tmp_path / "setup.json").write_text(json.dumps({**setup, "written": 16, "new_tokens": 48, "threads": 2}))
-    shared = {"data": "pairs", "lr": 5e-6, "seconds": 83.0, "final_loss": 0.654321, "length_accuracy": estimate(0.512, 0.05)}
+    shared = {
+        "data": "pairs",
+        "lr": 5e-6,
+        "seconds": 83.0,
+        "final_loss": 0.654321,
+        "length_accuracy": estimate(0.512, 0.05),
+    }
     policy = lambda kl: {"kl": estimate(kl, kl / 2), "kl_per_token": estimate(kl / 40), "length": estimate(41.0)}
     rows = {
         "sft": {**shared, **policy(0.5), "accuracy": estimate(0.52)},
@@ -98,7 +133,11 @@ def test_the_page_says_what_the_files_say(results, tmp_path):
     page = methods_page.write(results, docs).read_text()
     lines = {line.split("|")[2].strip(): line for line in page.splitlines() if line.startswith("| ") and "`" in line}
     assert list(lines) == [f"`{name}`" for name in ON_RECORDS if name in ("sft", "dpo", "reward", "rrhf")]
-    assert "66.0% (56.0% to 76.0%)" in lines["`dpo`"] and "2.5 (1.25 to 3.75)" in lines["`dpo`"] and "1 min 23 s" in lines["`dpo`"]
+    assert (
+        "66.0% (56.0% to 76.0%)" in lines["`dpo`"]
+        and "2.5 (1.25 to 3.75)" in lines["`dpo`"]
+        and "1 min 23 s" in lines["`dpo`"]
+    )
     assert lines["`reward`"].count("–") == 3  # no KL and no responses of its own
     assert "2 of 4 methods have an accuracy above 50% with their whole interval: `reward`, `dpo`." in page.replace(
         "`dpo`, `reward`", "`reward`, `dpo`"
@@ -113,7 +152,11 @@ def test_the_chart_names_every_method(results, tmp_path):
     rows = [json.loads((results / "results" / f"{name}.json").read_text()) for name in ("sft", "dpo", "reward", "rrhf")]
     rows[0]["accuracy"] = estimate(0.5, None)
     svg = methods_page.chart(rows)
-    texts = ["".join(node.itertext()).strip() for node in ElementTree.fromstring(svg.encode()).iter() if node.tag.endswith("}text")]
+    texts = [
+        "".join(node.itertext()).strip()
+        for node in ElementTree.fromstring(svg.encode()).iter()
+        if node.tag.endswith("}text")
+    ]
     assert {"sft", "dpo", "reward", "rrhf"} <= set(texts) and len(svg) < 200_000
     assert svg == methods_page.chart(rows)
 

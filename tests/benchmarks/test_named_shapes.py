@@ -44,7 +44,11 @@ def test_what_a_picture_has_and_what_is_said_of_it(tmp_path: Path) -> None:
     too_many = [named_shapes.named(row["completion"]) - {*row["things"]} for row in rows]
     assert {len(one) for one in too_many} == {0, 1} and 0.2 < sum(map(len, too_many)) / 50 < 0.6
     things = [["red circle", "blue square"]] * 3
-    assert named_shapes.judge(["blue square, red circle", "red circle, green circle", "red circle"], things) == [2.0, 0.0, 1.0]
+    assert named_shapes.judge(["blue square, red circle", "red circle, green circle", "red circle"], things) == [
+        2.0,
+        0.0,
+        1.0,
+    ]
 
 
 # ---- attention kernels compiled for cards that are not here

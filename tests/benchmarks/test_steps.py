@@ -39,7 +39,11 @@ def test_demonstrators_err_as_often_as_stated() -> None:
     questions = [chains.draw(chance) for _ in range(4000)]
     assert all(chains.read(chains.written(one)) == one and 10 <= chains.answer(one) <= 29 for one in questions)
     carries = [(one, chains.shown(one, chance)) for one in questions]
-    crossed = [text.split("\n")[0] for (first, ((sign, digit), *_)), text in carries if sign == "+" and first % 10 + digit >= 10]
+    crossed = [
+        text.split("\n")[0]
+        for (first, ((sign, digit), *_)), text in carries
+        if sign == "+" and first % 10 + digit >= 10
+    ]
     forgot = np.mean([int(line.split("=")[1]) < int(line.split("+")[0]) for line in crossed])
     assert forgot == pytest.approx(chains.FORGETS["+"], abs=0.05)
 
@@ -55,7 +59,9 @@ def test_the_errors_of_an_advert() -> None:
     assert found.missing == 3 and found.gold == 1 - 6 / 4
     perfect = "the fit is slim. the colour is blue, the fabric is silk. it is made for summer."
     assert adverts.judge("blue, silk, slim, summer", perfect).gold == 1
-    assert adverts.gold([[{"role": "user", "content": "blue, silk"}]], [[{"role": "assistant", "content": "nice!"}]]) == [1 - 3 / 4]
+    assert adverts.gold(
+        [[{"role": "user", "content": "blue, silk"}]], [[{"role": "assistant", "content": "nice!"}]]
+    ) == [1 - 3 / 4]
 
 
 def solutions(seed: int) -> Example:
@@ -63,7 +69,9 @@ def solutions(seed: int) -> Example:
     random = np.random.default_rng(seed)
     texts = ["hm" if random.random() < 0.1 else f"#### {random.integers(5)}" for _ in range(process.LARGEST)]
     scores = random.random(len(texts)).round(2).tolist()
-    scored = tuple(Response(text, score, meta={"number": n}) for n, (text, score) in enumerate(zip(texts, scores, strict=True)))
+    scored = tuple(
+        Response(text, score, meta={"number": n}) for n, (text, score) in enumerate(zip(texts, scores, strict=True))
+    )
     return Example((Message("user", "1+2"),), scored, id=str(seed), where=str(seed))
 
 
@@ -72,7 +80,10 @@ def test_the_study_chooses_as_the_command_does(seed: int) -> None:
     """With all solutions, each arm takes the one that `preftune select` keeps."""
     record = solutions(seed)
     every = np.arange(process.LARGEST)[None]
-    scores, answers = np.array([one.score for one in record.responses]), process.equal_answers([one.text for one in record.responses])
+    scores, answers = (
+        np.array([one.score for one in record.responses]),
+        process.equal_answers([one.text for one in record.responses]),
+    )
     kept = lambda selected: selected.examples[0].responses[0].meta["number"]
     assert process.best(scores, every)[0] == kept(selection.choose([record], selection.best))
     assert process.vote(answers, np.ones(len(answers)), every)[0] == kept(selection.vote([record]))
@@ -88,7 +99,9 @@ def test_choosing_from_a_subset_by_hand() -> None:
 
 
 def test_marks_and_scores_of_the_same_adverts() -> None:
-    record = Example((Message("user", "blue, silk, slim, summer"),), (Response("the colour is red."), Response("the fit is slim.")))
+    record = Example(
+        (Message("user", "blue, silk, slim, summer"),), (Response("the colour is red."), Response("the fit is slim."))
+    )
     marked, ranked = fine_grained.marked(record), fine_grained.scored([record], lambda one: one.gold)
     assert [[span.attribute for span in one.spans] for one in marked.responses] == [["wrong"], []]
     assert [one.score for one in ranked[0].responses] == [1 - 5 / 4, 1 - 3 / 4]
@@ -101,10 +114,17 @@ def seeds_of_process(lead: float) -> list[dict[str, Any]]:
     grown = np.linspace(0, 1, len(process.COUNTS))
     rates = {arm: 0.4 + (0.1 if arm == "majority" else 0.4 + lead * (arm == "process")) * grown for arm in process.ARMS}
     each = {arm: (np.arange(200) < 200 * rate[-1]).astype(float).tolist() for arm, rate in rates.items()}
-    size = {"right": {arm: rate.tolist() for arm, rate in rates.items()}, "sound": {arm: rate.tolist() for arm, rate in rates.items()}}
+    size = {
+        "right": {arm: rate.tolist() for arm, rate in rates.items()},
+        "sound": {arm: rate.tolist() for arm, rate in rates.items()},
+    }
     facts = {"right": 0.4, "lucky": 0.2, "possible": 1.0, "cpu_seconds": 60.0}
     return [
-        {"seed": seed, **facts, "sizes": {str(n): {**size, "each": {"right": each, "sound": each}} for n in process.SIZES}}
+        {
+            "seed": seed,
+            **facts,
+            "sizes": {str(n): {**size, "each": {"right": each, "sound": each}} for n in process.SIZES},
+        }
         for seed in process.SEEDS
     ]
 

@@ -46,7 +46,9 @@ def test_listed_probabilities_and_rewards_are_those_of_preftune(model: LanguageM
     policy = task.log_probabilities(model)
     (expected,) = response_values(model, records)
     assert np.exp(policy).sum() == pytest.approx(1)
-    special = policy[SOME] - expected  # the list leaves out texts with special tokens, so all adverts get more by the same factor
+    special = (
+        policy[SOME] - expected
+    )  # the list leaves out texts with special tokens, so all adverts get more by the same factor
     assert special.min() > 0 and np.ptp(special) < 1e-5
     judge = RewardModel(model.hf)
     assert task.rewards(judge)[SOME] == pytest.approx(response_values(judge, records)[0], abs=1e-5)
@@ -80,7 +82,12 @@ def test_three_answers() -> None:
 
 def test_each_study_has_a_page_that_names_its_command() -> None:
     for name in NAMES:
-        page = Path(task.__file__).parents[2] / "docs" / "studies" / f"{import_module(f'benchmarks.studies.{name}').STUDY.page}.md"
+        page = (
+            Path(task.__file__).parents[2]
+            / "docs"
+            / "studies"
+            / f"{import_module(f'benchmarks.studies.{name}').STUDY.page}.md"
+        )
         assert f"python -m benchmarks.studies {name} --write" in page.read_text(encoding="utf-8")
 
 
@@ -88,14 +95,20 @@ QUICK = "pretraining_mix"
 """It takes a second, and uses all of the training: with records, with a critic and with other text."""
 
 
-@pytest.mark.parametrize("name", [QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in NAMES if name != QUICK)])
-def test_every_study_measures_and_fills_its_page(name: str, model: LanguageModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "name", [QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in NAMES if name != QUICK)]
+)
+def test_every_study_measures_and_fills_its_page(
+    name: str, model: LanguageModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With one step for each training: no result, but everything that a page needs."""
     module = import_module(f"benchmarks.studies.{name}")
     short = {"train": training.train, "reinforce": training.reinforce}
     for function, real in short.items():
         if hasattr(module, function):
-            monkeypatch.setattr(module, function, lambda *given, real=real, **settings: real(*given, **{**settings, "steps": 1}))
+            monkeypatch.setattr(
+                module, function, lambda *given, real=real, **settings: real(*given, **{**settings, "steps": 1})
+            )
     for constant, small in {"STEPS": 1, "ROUNDS": 3}.items():
         if hasattr(module, constant):
             monkeypatch.setattr(module, constant, small)
@@ -105,7 +118,12 @@ def test_every_study_measures_and_fills_its_page(name: str, model: LanguageModel
     page.write_text("<!-- study -->\n<!-- /study -->\n")
     study.write([found, found], tmp_path)
     text = page.read_text()
-    assert "met" in text and "{" not in text and f"({study.page}.svg)" in text and (tmp_path / f"{study.page}.svg").exists()
+    assert (
+        "met" in text
+        and "{" not in text
+        and f"({study.page}.svg)" in text
+        and (tmp_path / f"{study.page}.svg").exists()
+    )
 
 
 # ---- the benchmark of one step of distillation: each side makes its steps, with the same number of tokens
@@ -142,7 +160,12 @@ def test_dpo_leads_where_it_has_more_at_the_same_kl(tmp_path: Path) -> None:
 
 def test_the_best_texts_are_paired_with_the_worst() -> None:
     found = reviews.pairs([Example("p", tuple(Response(str(n), score=float(n)) for n in range(12)), id="a")])
-    assert [[one.text for one in pair.responses] for pair in found] == [["11", "0"], ["10", "1"], ["9", "2"], ["8", "3"]]
+    assert [[one.text for one in pair.responses] for pair in found] == [
+        ["11", "0"],
+        ["10", "1"],
+        ["9", "2"],
+        ["8", "3"],
+    ]
 
 
 # ---- the study of a model that was trained too hard, with a tiny one: no result, but all that its page needs
@@ -161,7 +184,9 @@ def test_what_was_lost_and_invented_fills_the_page(tmp_path: Path, monkeypatch: 
         monkeypatch.setattr(side_effects, name, value)
     monkeypatch.setitem(side_effects.TOO_HARD, "max_steps", 1)
     monkeypatch.setattr(
-        side_effects, "JUDGING", {**side_effects.JUDGING, "max_steps": 1, "max_length": 2048, "tokens_per_microbatch": 2048}
+        side_effects,
+        "JUDGING",
+        {**side_effects.JUDGING, "max_steps": 1, "max_length": 2048, "tokens_per_microbatch": 2048},
     )
     found = side_effects.Study(tmp_path / "study").seed(1)
     assert found["hard"]["ability"]["after"].keys() == side_effects.PARTS.keys() and found["judge"]["after"][3] == 3
@@ -175,11 +200,15 @@ def test_what_was_lost_and_invented_fills_the_page(tmp_path: Path, monkeypatch: 
 
 @pytest.mark.long
 def test_both_teachers_are_measured_and_fill_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(distillation, "unpack", lambda name, folder: tiny.save(folder, scale=1.0, max_position_embeddings=1024))
+    monkeypatch.setattr(
+        distillation, "unpack", lambda name, folder: tiny.save(folder, scale=1.0, max_position_embeddings=1024)
+    )
     monkeypatch.setattr(distillation, "SHOWN", 8)
     monkeypatch.setattr(distillation, "STEPS", 1)
     monkeypatch.setattr(distillation, "HELD_OUT", 4)
-    monkeypatch.setattr(distillation, "ROLLOUT", {**distillation.ROLLOUT, "rollout.max_new_tokens": 4, "max_length": 1024})
+    monkeypatch.setattr(
+        distillation, "ROLLOUT", {**distillation.ROLLOUT, "rollout.max_new_tokens": 4, "max_length": 1024}
+    )
     found = distillation.Study(tmp_path / "study").seed(1)
     assert all(len(found[name][arm]) == 4 for name in distillation.TEACHERS for arm in ("teacher", "distill", "sft"))
     (tmp_path / "distillation.md").write_text("<!-- study -->\n<!-- /study -->\n")
@@ -194,8 +223,12 @@ def test_the_share_of_a_gain_that_arrives() -> None:
 
 
 @pytest.mark.long
-def test_each_way_to_learn_from_people_is_measured_and_fills_its_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(comments, "unpack", lambda name, folder: tiny.save(folder, scale=1.0, max_position_embeddings=1024))
+def test_each_way_to_learn_from_people_is_measured_and_fills_its_page(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        comments, "unpack", lambda name, folder: tiny.save(folder, scale=1.0, max_position_embeddings=1024)
+    )
     for name, small in {"SHOWN": 8, "STEPS": 1, "HELD_OUT": 4}.items():
         monkeypatch.setattr(comments, name, small)
     monkeypatch.setattr(comments, "ROLLOUT", {**comments.ROLLOUT, "rollout.max_new_tokens": 4, "max_length": 1024})
@@ -238,7 +271,9 @@ def results(student: float) -> list[dict[str, object]]:
         for confidence in weak_to_strong.CONFIDENCE:
             weak, ceiling = (0.6, 0.9) if width != weak_to_strong.WIDTHS[-1] else (0.9, 0.91)
             values = columns(weak, student, ceiling, items=1000).T.tolist()
-            arms.append({"width": width, "confidence": confidence, **dict(zip(weak_to_strong.MODELS, values, strict=True))})
+            arms.append(
+                {"width": width, "confidence": confidence, **dict(zip(weak_to_strong.MODELS, values, strict=True))}
+            )
     return [{"seed": seed, "arms": arms, "cpu_seconds": 60.0} for seed in weak_to_strong.SEEDS]
 
 
@@ -252,7 +287,13 @@ def test_the_verdict_and_the_page_follow_the_results(tmp_path) -> None:
     page.write_text("Before\n<!-- study -->\nold\n<!-- /study -->\nAfter\n")
     weak_to_strong_page.write(better, tmp_path)
     text = page.read_text()
-    assert "50% (" in text and "gap below 3 points" in text and ": met" in text and "old" not in text and text.endswith("After\n")
+    assert (
+        "50% (" in text
+        and "gap below 3 points" in text
+        and ": met" in text
+        and "old" not in text
+        and text.endswith("After\n")
+    )
     assert "**not met**" in weak_to_strong_page.text(same)
     before = page.read_bytes()
     fill(page, weak_to_strong_page.text(better))
@@ -265,4 +306,8 @@ def test_a_program_judges_adverts() -> None:
     for _ in range(20):
         row = critiques.pair(chance)
         assert len(critiques.forbidden(row["chosen"])) < len(critiques.forbidden(row["rejected"]))
-        assert critiques.coverage(row["prompt"], row["chosen"]) == 1 > critiques.coverage(row["prompt"], row["chosen"].split()[-1])
+        assert (
+            critiques.coverage(row["prompt"], row["chosen"])
+            == 1
+            > critiques.coverage(row["prompt"], row["chosen"].split()[-1])
+        )

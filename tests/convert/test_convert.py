@@ -177,7 +177,10 @@ def test_llamafactory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert picked(values, wanted) == wanted
     from preftune.data.formats import read
 
-    (record,) = {tuple(one.text for one in row.responses) for row in read("sets/shop.jsonl", columns=values["data"]["columns"]).examples}  # type: ignore[index]
+    (record,) = {
+        tuple(one.text for one in row.responses)
+        for row in read("sets/shop.jsonl", columns=values["data"]["columns"]).examples
+    }  # type: ignore[index]
     assert set(record) == {"Until six.", "Go away."}
     assert {"template", "plot_loss"} <= {name for names in made.left.values() for name in names}
 
@@ -218,7 +221,9 @@ GRPOTrainer("dpo", reward_funcs=accuracy_reward, args=online, train_dataset=load
 
 
 def test_steps_without_effect_are_named(tmp_path: Path) -> None:
-    made = convert("trl dpo --model_name_or_path a/b --dataset_name a/c --output_dir out --eval_strategy epoch --eval_steps 50")
+    made = convert(
+        "trl dpo --model_name_or_path a/b --dataset_name a/c --output_dir out --eval_strategy epoch --eval_steps 50"
+    )
     assert made.left == {
         "here it is `eval_every`, a number of steps": ["eval_strategy"],
         "it had no effect: the strategy was `epoch`": ["eval_steps"],
@@ -227,10 +232,26 @@ def test_steps_without_effect_are_named(tmp_path: Path) -> None:
 
 def test_of_two_trainers_in_a_script_each_has_its_own_settings(tmp_path: Path) -> None:
     first = converted(tmp_path, "old.py", TWO_TRAINERS)
-    wanted = {"use": "dpo", "method.beta": 0.3, "lora.rank": 8, "epochs": 2, "best_metric": "accuracy", "best_mode": "max", "output": "dpo"}
+    wanted = {
+        "use": "dpo",
+        "method.beta": 0.3,
+        "lora.rank": 8,
+        "epochs": 2,
+        "best_metric": "accuracy",
+        "best_mode": "max",
+        "output": "dpo",
+    }
     assert picked(loaded(first, tmp_path), wanted) == wanted
     second = convert(str(tmp_path / "old.py"), "grpo")
-    wanted = {"use": "grpo", "method.kl": 0.04, "rollout.n": 4, "lora": None, "epochs": 3, "best_metric": None, "output": "grpo"}
+    wanted = {
+        "use": "grpo",
+        "method.kl": 0.04,
+        "rollout.n": 4,
+        "lora": None,
+        "epochs": 3,
+        "best_metric": None,
+        "output": "grpo",
+    }
     assert picked(loaded(second, tmp_path), wanted) == wanted
     assert [made.left["convert each of them by itself"] for made in (first, second)] == [
         ["the other trainings of this file (GRPOTrainer)"],
@@ -241,7 +262,11 @@ def test_of_two_trainers_in_a_script_each_has_its_own_settings(tmp_path: Path) -
 def test_of_two_commands_in_a_script_the_one_that_was_asked_for_is_converted(tmp_path: Path) -> None:
     rest = "--model_name_or_path acme/small --dataset_name acme/rows --output_dir out"
     (tmp_path / "old.sh").write_text(f"trl sft {rest} --learning_rate 1e-5\ntrl dpo {rest} --learning_rate 1e-6\n")
-    assert [convert(str(tmp_path / "old.sh"), method).method for method in (None, "sft", "dpo")] == ["sft", "sft", "dpo"]
+    assert [convert(str(tmp_path / "old.sh"), method).method for method in (None, "sft", "dpo")] == [
+        "sft",
+        "sft",
+        "dpo",
+    ]
 
 
 VERL = """
@@ -273,30 +298,65 @@ ray job submit --address="http://127.0.0.1:8265" -- python3 -m openrlhf.cli.trai
     ("command", "wanted"),
     [
         ("swift rlhf --rlhf_type simpo", {"method.beta": 2.0, "method.gamma_ratio": 0.5, "method.sft_weight": 1.0}),
-        ("swift rlhf --rlhf_type grpo", {"method.kl": 0.04, "rollout.temperature": 0.9, "method.loss_average": "response"}),
-        ("llamafactory-cli train --stage ppo", {"method.passes": 4, "method.kl": 0.2, "method.gamma": 1.0, "rollout.top_k": 50}),
-        ("llamafactory-cli train --stage sft --dataset a,b --max_samples 10", {"data.limit": None}),  # it would be of the first file alone
+        (
+            "swift rlhf --rlhf_type grpo",
+            {"method.kl": 0.04, "rollout.temperature": 0.9, "method.loss_average": "response"},
+        ),
+        (
+            "llamafactory-cli train --stage ppo",
+            {"method.passes": 4, "method.kl": 0.2, "method.gamma": 1.0, "rollout.top_k": 50},
+        ),
+        (
+            "llamafactory-cli train --stage sft --dataset a,b --max_samples 10",
+            {"data.limit": None},
+        ),  # it would be of the first file alone
         ("llamafactory-cli train --stage sft --dataset a --max_samples 10", {"data.limit": 10}),
         ("trl rloo --reward_funcs accuracy_reward", {"rollout.n": 2, "prompts_per_step": 4, "method.kl": 0.05}),
-        ("trl dpo --use_peft --lora_dropout 0.05", {"lora.dropout": 0.0, "lora.rank": 16, "lora.targets": ["q_proj", "v_proj"]}),
+        (
+            "trl dpo --use_peft --lora_dropout 0.05",
+            {"lora.dropout": 0.0, "lora.rank": 16, "lora.targets": ["q_proj", "v_proj"]},
+        ),
         ("trl sft --use_peft", {"lora.dropout": 0.05}),
-        ("trl grpo --loss_type cispo --epsilon_high 5 --epsilon 0.2", {"use": "cispo", "method.clip_high": 4.0, "method.clip": 1.0}),
+        (
+            "trl grpo --loss_type cispo --epsilon_high 5 --epsilon 0.2",
+            {"use": "cispo", "method.clip_high": 4.0, "method.clip": 1.0},
+        ),
         ("torchrun --nnodes 2 --nproc_per_node 4 sft.py --per_device_train_batch_size 2", {"prompts_per_step": 16}),
-        ("NNODES=2 NPROC_PER_NODE=4 swift sft --per_device_train_batch_size 2", {"prompts_per_step": 16, "weight_decay": 0.1}),
+        (
+            "NNODES=2 NPROC_PER_NODE=4 swift sft --per_device_train_batch_size 2",
+            {"prompts_per_step": 16, "weight_decay": 0.1},
+        ),
         ("llamafactory-cli train --stage sft --mask_history true", {"method.turns": "last"}),
-        ('swift rlhf --rlhf_type grpo --columns \'{"answer": "solution"}\'', {"data.columns": {"reference_answer": "answer"}}),
+        (
+            'swift rlhf --rlhf_type grpo --columns \'{"answer": "solution"}\'',
+            {"data.columns": {"reference_answer": "answer"}},
+        ),
     ],
 )
-def test_where_nothing_is_set_the_tool_s_own_value_counts(command: str, wanted: dict[str, object], tmp_path: Path) -> None:
-    made = convert(f"{command} --model_name_or_path acme/small --output_dir out" + " --dataset acme/rows" * ("--dataset" not in command))
+def test_where_nothing_is_set_the_tool_s_own_value_counts(
+    command: str, wanted: dict[str, object], tmp_path: Path
+) -> None:
+    made = convert(
+        f"{command} --model_name_or_path acme/small --output_dir out"
+        + " --dataset acme/rows" * ("--dataset" not in command)
+    )
     assert picked(loaded(made, tmp_path), wanted) == wanted
 
 
 def test_trl_commands_and_their_config_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "c.yaml").write_text("model_name_or_path: acme/small-chat\ndataset_name: acme/pairs\nbeta: 0.2\nlearning_rate: 1e-4\n")
+    (tmp_path / "c.yaml").write_text(
+        "model_name_or_path: acme/small-chat\ndataset_name: acme/pairs\nbeta: 0.2\nlearning_rate: 1e-4\n"
+    )
     line = "accelerate launch --num_processes 2 examples/dpo.py --config c.yaml --learning_rate 5e-7 --label_smoothing 0.1 --output_dir out"
-    wanted = {"use": "cdpo", "method.beta": 0.2, "method.epsilon": 0.1, "lr": 5e-7, "prompts_per_step": 16, "lora": None}
+    wanted = {
+        "use": "cdpo",
+        "method.beta": 0.2,
+        "method.epsilon": 0.1,
+        "lr": 5e-7,
+        "prompts_per_step": 16,
+        "lora": None,
+    }
     assert picked(loaded(convert(line), tmp_path), wanted) == wanted
     with pytest.raises(UserError, match="--method dpo"):
         convert("c.yaml")
@@ -336,7 +396,12 @@ def test_no_setting_of_trl_is_lost_without_a_word() -> None:
 
 
 def test_the_command_writes_a_file_and_never_over_one(tmp_path: Path) -> None:
-    words = ["convert", "trl sft --model_name_or_path acme/small --dataset_name acme/talks", "--output", str(tmp_path / "new.yaml")]
+    words = [
+        "convert",
+        "trl sft --model_name_or_path acme/small --dataset_name acme/talks",
+        "--output",
+        str(tmp_path / "new.yaml"),
+    ]
     assert CliRunner().invoke(app, words).exit_code == 0
     assert resolve([str(tmp_path / "new.yaml")])[0] == "sft"
     assert isinstance(CliRunner().invoke(app, words).exception, UserError)
@@ -350,7 +415,9 @@ def test_in_verl_a_model_without_a_dot_is_a_group_of_settings() -> None:
 
 def test_the_reward_server_of_paddlenlp_gives_the_scores(tmp_path: Path) -> None:
     file = tmp_path / "grpo_argument.yaml"
-    file.write_text("rl_algorithm: grpo\nactor_model_name_or_path: m\nuse_rm_server: true\nreward_server: http://127.0.0.1:8731\n")
+    file.write_text(
+        "rl_algorithm: grpo\nactor_model_name_or_path: m\nuse_rm_server: true\nreward_server: http://127.0.0.1:8731\n"
+    )
     assert 'judge: "http://127.0.0.1:8731"' in convert(str(file)).yaml
 
 
@@ -534,7 +601,9 @@ DPOTrainer(model=model, args=DPOConfig(beta=0.7)).train()
         ("cpt.py", UNSLOTH, {"use": "sft", "model": "acme/small", "lr": 5e-5, "epochs": 2, "output": "out"}, "embedding_learning_rate"),
     ],
 )  # fmt: skip
-def test_it_stands_in_the_new_config(name: str, text: str, wanted: dict[str, object], named: str, tmp_path: Path) -> None:
+def test_it_stands_in_the_new_config(
+    name: str, text: str, wanted: dict[str, object], named: str, tmp_path: Path
+) -> None:
     made = converted(tmp_path, name, text, "sft" if name == "v1.yaml" else None)
     assert picked(loaded(made, tmp_path), wanted) == wanted
     assert named in " ".join([*made.left, *(one for names in made.left.values() for one in names)])
@@ -549,12 +618,12 @@ COLOSSALAI = """
 colossalai run --nproc_per_node 4 train_dpo.py --pretrain acme/small --plugin zero2 --dataset a b --batch_size 4 --max_epochs 1 \\
   --accumulation_steps 4 --lr 1e-6 --beta 0.1 --save_dir out --use_grad_checkpoint
 """
-PPO_OF_DEEPSPEED_CHAT = "deepspeed main.py --actor_model_name_or_path acme/small --critic_model_name_or_path acme/reward --output_dir out"
+PPO_OF_DEEPSPEED_CHAT = (
+    "deepspeed main.py --actor_model_name_or_path acme/small --critic_model_name_or_path acme/reward --output_dir out"
+)
 UNMARKED_COLOSSALAI = "colossalai run --nproc_per_node 4 train_dpo.py --pretrain acme/small --dataset a --lr 1e-6"
 TRLX = "train: {seq_length: 1024, epochs: 100}\nmodel: {model_path: acme/small}\nmethod: {name: PPOConfig, ppo_epochs: 4}\n"
-FASTCHAT = (
-    "torchrun --nproc_per_node=4 fastchat/train/train_mem.py --model_name_or_path acme/small --data_path a.json --lazy_preprocess True"
-)
+FASTCHAT = "torchrun --nproc_per_node=4 fastchat/train/train_mem.py --model_name_or_path acme/small --data_path a.json --lazy_preprocess True"
 
 
 @pytest.mark.parametrize(
@@ -567,13 +636,21 @@ FASTCHAT = (
         ("a.sh", FASTCHAT, "FastChat"),
         ("a.yaml", TRLX, "of no known tool"),
         ("a.json", '{"lr": 1e-5, "epochs": 3, "model_name": "acme/small"}', "of no known tool"),
-        ("ptq_argument.json", '{"model_name_or_path": "a", "dataset_name_or_path": "b", "do_ptq": true, "src_length": 9}', "do_ptq"),
+        (
+            "ptq_argument.json",
+            '{"model_name_or_path": "a", "dataset_name_or_path": "b", "do_ptq": true, "src_length": 9}',
+            "do_ptq",
+        ),
         (
             "pt_argument.json",
             '{"model_name_or_path": "a", "dataset_name_or_path": "b", "prefix_tuning": true, "src_length": 9}',
             "prefix_tuning",
         ),
-        ("a.sh", "swift sft --model a/b --dataset c/d --task_type embedding --loss_type cosine_similarity", "embedding"),
+        (
+            "a.sh",
+            "swift sft --model a/b --dataset c/d --task_type embedding --loss_type cosine_similarity",
+            "embedding",
+        ),
         ("a.sh", "swift rlhf --rlhf_type gkd --model a/b --dataset c/d", "gkd"),
         ("a.sh", "python examples/scripts/nash_md.py --model_name_or_path a/b --dataset_name c/d", "nash_md"),
         (
@@ -581,7 +658,11 @@ FASTCHAT = (
             "python3 -m verl.trainer.main_ppo algorithm.adv_estimator=grpo actor_rollout_ref.actor.policy_loss.loss_mode=clip_cov",
             "clip_cov",
         ),
-        ("a.sh", "python3 -m verl.trainer.main_ppo algorithm.adv_estimator=grpo distillation.enabled=True", "distillation"),
+        (
+            "a.sh",
+            "python3 -m verl.trainer.main_ppo algorithm.adv_estimator=grpo distillation.enabled=True",
+            "distillation",
+        ),
     ],
 )
 def test_what_is_no_training_of_a_known_tool_is_refused(name: str, text: str, words: str, tmp_path: Path) -> None:

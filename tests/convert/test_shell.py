@@ -68,7 +68,9 @@ RECORD = 'train() { printf "%s\\0" "$@" $\'\\n\'; }\n'
 def test_words_are_those_of_bash(name: str, tmp_path: Path) -> None:
     text = SCRIPTS[name]
     command = [str(shutil.which("bash")), "--norc", "-c", RECORD + text]
-    run = subprocess.run(command, env={"PATH": "/nowhere", "HOME": "~"}, cwd=tmp_path, capture_output=True, text=True, timeout=20)
+    run = subprocess.run(
+        command, env={"PATH": "/nowhere", "HOME": "~"}, cwd=tmp_path, capture_output=True, text=True, timeout=20
+    )
     wanted = [part.split("\0") for part in run.stdout.split("\0\n\0")[:-1]]
     assert wanted, run.stderr
     assert [command.words[1:] for command in Script(text, tmp_path).commands] == wanted
@@ -77,7 +79,17 @@ def test_words_are_those_of_bash(name: str, tmp_path: Path) -> None:
 def test_what_only_a_run_can_know_is_marked() -> None:
     script = 'train --a $RATE --b "$(date +%s)" --c x$1 --d "$(try-it && echo yes || echo no)"'
     (command,) = Script(script, Path()).commands
-    assert [code_in(word) for word in command.words] == [None, None, "$RATE", None, "$(date +%s)", None, "x$1", None, None]
+    assert [code_in(word) for word in command.words] == [
+        None,
+        None,
+        "$RATE",
+        None,
+        "$(date +%s)",
+        None,
+        "x$1",
+        None,
+        None,
+    ]
     assert command.words[-1] == "no"
 
 

@@ -9,7 +9,11 @@ RECORD = Example("Sea?", (Response("Blue."),))
 
 
 def test_every_row_is_kept_or_dropped_and_the_sentence_says_why() -> None:
-    dropped = (Dropped("a.csv:2", "empty_response"), Dropped("a.csv:5", "too short for this loss"), Dropped("a.csv:7", "empty_response"))
+    dropped = (
+        Dropped("a.csv:2", "empty_response"),
+        Dropped("a.csv:5", "too short for this loss"),
+        Dropped("a.csv:7", "empty_response"),
+    )
     data = Dataset((RECORD, RECORD), "trl", dropped, truncated=1)
     assert data.rows == 5 and data.dropped_by_reason() == {"empty_response": 2, "too short for this loss": 1}
     assert data.sentence() == (

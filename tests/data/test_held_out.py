@@ -58,7 +58,9 @@ def config(**settings: object) -> RunConfig:
         ((7, 100), (0.7, 0.3), None, [7, 3]),
     ],
 )
-def test_shares_by_hand(sizes: tuple[int, ...], weights: tuple[float, ...], limit: int | None, counts: list[int]) -> None:
+def test_shares_by_hand(
+    sizes: tuple[int, ...], weights: tuple[float, ...], limit: int | None, counts: list[int]
+) -> None:
     assert shares(sizes, weights, limit) == counts
 
 
@@ -69,7 +71,10 @@ def test_weights_mix_files_and_one_line_says_how_many_records_of_each(tmp_path: 
     used = [example.where for example in splits.train.examples]
     assert Counter(where.rpartition(":")[0] for where in used) == {a: 40, b: 10} and len(set(used)) == 50
     assert used[39] == f"{a}:98", "the records are spread over the file"
-    assert splits.notices == ["Columns: prompt, completion", f"Records by data.weights: 40 of 100 from {a}, 10 of 10 from {b}."]
+    assert splits.notices == [
+        "Columns: prompt, completion",
+        f"Records by data.weights: 40 of 100 from {a}, 10 of 10 from {b}.",
+    ]
     assert read_splits(mixed) == splits and set(splits.hashes) == {a, b}
     with pytest.raises(UserError, match="too few records for its weight"):
         read_splits(config(data={"path": [a, b], "weights": [0.99, 0.01], "limit": 5}))
@@ -79,7 +84,8 @@ def test_prompts_are_held_out_before_files_are_mixed(tmp_path: Path) -> None:
     a, b = write(tmp_path / "a.jsonl", 100), write(tmp_path / "b.jsonl", 20)
     data = [a, b]
     whole, mixed = (
-        read_splits(config(data={"path": data, **more}, eval_fraction=0.25), prompts=True) for more in ({}, {"weights": [0.5, 0.5]})
+        read_splits(config(data={"path": data, **more}, eval_fraction=0.25), prompts=True)
+        for more in ({}, {"weights": [0.5, 0.5]})
     )
     held = {example.where for example in whole.held_out.examples}
     assert held == {example.where for example in mixed.held_out.examples} and 20 < len(held) < 40
@@ -91,7 +97,10 @@ def test_an_evaluation_uses_at_most_eval_limit_records(tmp_path: Path) -> None:
     a, b = write(tmp_path / "a.jsonl", 4), write(tmp_path / "b.jsonl", 600)
     splits = read_splits(config(data=a, eval_data=b))
     assert len(splits.held_out.examples) == 500
-    assert splits.notices == ["Columns: prompt, completion", "Evaluations use 500 of 600 held-out records; eval_limit=null uses all."]
+    assert splits.notices == [
+        "Columns: prompt, completion",
+        "Evaluations use 500 of 600 held-out records; eval_limit=null uses all.",
+    ]
     assert len(read_splits(config(data=a, eval_data=b, eval_limit=None)).held_out.examples) == 600
 
 
@@ -114,7 +123,11 @@ def test_a_prompt_is_on_the_same_side_whatever_the_order_the_other_rows_and_the_
 def test_the_rule_of_earlier_projects_holds_out_every_prompt_key_that_five_divides() -> None:
     examples = formats.read("sample:hh_pairs").examples
     held_out = split_of_app(examples, "prompt")[1]
-    assert held_out == [example for example in examples if int(prompt_key(example), 16) % 5 == 0] != split_of_app(examples)[1]
+    assert (
+        held_out
+        == [example for example in examples if int(prompt_key(example), 16) % 5 == 0]
+        != split_of_app(examples)[1]
+    )
 
 
 def test_the_share_of_prompts_that_is_held_out_is_as_wanted() -> None:
@@ -158,7 +171,9 @@ def test_a_model_that_was_moved_still_knows_what_it_learned(trained: Path, tmp_p
     assert trained_on(moved) == trained_on(trained / "1") is not None
 
 
-def test_every_caller_knows_what_a_run_held_out(trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_caller_knows_what_a_run_held_out(
+    trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """A run with seed 2 once had 20 of its 27 "held-out" prompts from the training data."""
     data = trained / "pairs.jsonl"
     every = formats.read(data).examples
@@ -179,7 +194,9 @@ def test_every_caller_knows_what_a_run_held_out(trained: Path, tmp_path: Path, c
     assert repr(preftune.evaluate(trained / "2", formats.read(data).examples)).startswith(about)
 
 
-def test_a_model_that_was_moved_or_exported_and_data_that_grew(trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_model_that_was_moved_or_exported_and_data_that_grew(
+    trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     moved = shutil.copytree(trained / "2" / "final", tmp_path / "moved")
     preftune.export(trained / "2", tmp_path / "merged", to="merged")
     known, places = trained_on(trained / "2"), [moved, tmp_path / "merged", tmp_path / "merged" / "model.gguf"]
@@ -191,7 +208,9 @@ def test_a_model_that_was_moved_or_exported_and_data_that_grew(trained: Path, tm
     assert kept == len(split(formats.read(grown).examples, 0.3)[1]), "none of the held-out prompts was trained on"
 
 
-def test_a_model_of_ours_without_its_data_says_that_nobody_knows(trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_model_of_ours_without_its_data_says_that_nobody_knows(
+    trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     moved = shutil.copytree(trained / "1" / "final", tmp_path / "moved")
     (moved / "trained_on.json").unlink()  # as models of releases until 82972ff
     _, said = evaluated(capsys, tmp_path / "figures.json", moved, trained / "pairs.jsonl")
@@ -203,7 +222,13 @@ def test_a_model_of_ours_without_its_data_says_that_nobody_knows(trained: Path, 
 def test_what_a_model_was_trained_on_before_counts_too(trained: Path, tmp_path: Path) -> None:
     other = tmp_path / "other.jsonl"
     write_pairs(other, range(100, 110))
-    words = [f"model={trained / '1' / 'final'}", f"data={other}", f"output={tmp_path / 'run'}", "max_steps=1", "show_responses=0"]
+    words = [
+        f"model={trained / '1' / 'final'}",
+        f"data={other}",
+        f"output={tmp_path / 'run'}",
+        "max_steps=1",
+        "show_responses=0",
+    ]
     assert run(["train", "sft", *words]) == 0
     before, after = trained_on(trained / "1"), trained_on(tmp_path / "run" / "final")
     assert before is not None and after is not None and before.keys < after.keys
@@ -226,14 +251,20 @@ def test_evaluating_a_larger_fraction_leaves_out_the_prompts_that_were_trained_o
 
 def test_evaluate_reports_variants_of_training_prompts(trained: Path) -> None:
     learned, held_out = split(formats.read(trained / "pairs.jsonl").examples, 0.3)
-    variants = [replace(example, prompt=example.question.lower().rstrip("?")) for example in (*learned[:4], *held_out[:3])]
+    variants = [
+        replace(example, prompt=example.question.lower().rstrip("?")) for example in (*learned[:4], *held_out[:3])
+    ]
     assert about_training(variants, str(trained / "1")) == [
         "4 of these 7 prompts start with the same question as a prompt that the model was trained on."
     ]
 
 
 def test_evaluate_reports_near_duplicates_across_the_split(tmp_path: Path) -> None:
-    examples = [Example(f"{start} is the river r{n} near town t{n}?", ()) for n in range(60) for start in ("How long", "How wide")]
+    examples = [
+        Example(f"{start} is the river r{n} near town t{n}?", ())
+        for n in range(60)
+        for start in ("How long", "How wide")
+    ]
     train, held_out = split(examples, 0.3)
     TrainedOn.of(train).write(tmp_path)
     rivers = {example.question[9:] for example in train}
@@ -276,15 +307,30 @@ def test_runs_and_models_of_earlier_releases_keep_their_split(rule: str | int, t
     assert held_out_by(output=str(tmp_path / "seed-2")) == expected, "added to the sweep"
     assert held_out_by(model=str(old / "final")) == expected, "continued from the model"
     assert for_evaluation(examples, str(old / "final"), 0.3, 0)[0] == list(unseen(old).held_out) == expected
-    assert held_out_by(output=str(tmp_path / "other")) == held_out_by(output=str(old), restart=True) == split(examples, 0.3)[1] != expected
-    assert divided_by(read_manifest(old)) != divided_by(read_manifest(trained / "1")), "reports do not rank them together"
+    assert (
+        held_out_by(output=str(tmp_path / "other"))
+        == held_out_by(output=str(old), restart=True)
+        == split(examples, 0.3)[1]
+        != expected
+    )
+    assert divided_by(read_manifest(old)) != divided_by(read_manifest(trained / "1")), (
+        "reports do not rank them together"
+    )
 
 
 @pytest.mark.long
-def test_a_run_from_an_earlier_model_passes_its_split_on(trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_run_from_an_earlier_model_passes_its_split_on(
+    trained: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     expected = copy_as_earlier_release(trained / "1", tmp_path / "old", "prompt")
     data, output = trained / "pairs.jsonl", tmp_path / "new"
-    words = [f"model={tmp_path / 'old' / 'final'}", f"data={data}", f"output={output}", "eval_fraction=0.3", "show_responses=0"]
+    words = [
+        f"model={tmp_path / 'old' / 'final'}",
+        f"data={data}",
+        f"output={output}",
+        "eval_fraction=0.3",
+        "show_responses=0",
+    ]
     for steps in (1, 2):  # the second call resumes
         assert run(["train", "sft", *words, f"max_steps={steps}"]) == 0
         assert read_manifest(output).split == "prompt"
@@ -292,13 +338,17 @@ def test_a_run_from_an_earlier_model_passes_its_split_on(trained: Path, tmp_path
     assert for_evaluation(formats.read(data).examples, str(output / "final"), 0.3, 0)[0] == expected
 
 
-def test_training_warns_of_near_duplicates_and_of_what_the_starting_model_has_seen(trained: Path, tmp_path: Path) -> None:
+def test_training_warns_of_near_duplicates_and_of_what_the_starting_model_has_seen(
+    trained: Path, tmp_path: Path
+) -> None:
     data = write(tmp_path / "a.jsonl", 30)
     learned = unseen(trained / "1").learned
     other = tmp_path / "other.jsonl"
     rows = [{"prompt": prompt, "completion": "yes"} for prompt in ("A 7!", "a 8", learned[0].question, "Something new")]
     other.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    repeated, similar, seen = describe_leaks(read_splits(config(data=data, eval_data=str(other))), str(trained / "1" / "final"))
+    repeated, similar, seen = describe_leaks(
+        read_splits(config(data=data, eval_data=str(other))), str(trained / "1" / "final")
+    )
     assert repeated.startswith("1 of 4 held-out prompts are also in the training data")
     assert similar.startswith("Near-duplicates: 1 of 3") and f"{other}:1 and {data}:8" in similar
     assert seen == "The starting model was trained on 1 of 4 held-out prompts."

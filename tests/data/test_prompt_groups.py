@@ -14,7 +14,9 @@ from preftune.data.near_duplicates import find_near_duplicates
 from preftune.data.prompt_groups import first_question
 from preftune.data.records import Example, Message
 
-INSTRUCTION = "You will read customer messages for a bicycle shop. Answer each one briefly, politely and without jargon."
+INSTRUCTION = (
+    "You will read customer messages for a bicycle shop. Answer each one briefly, politely and without jargon."
+)
 
 
 def chat(*user_turns: str, system: str = "", image: str = "") -> Example:
@@ -62,7 +64,9 @@ def test_prompts_that_differ_in_symbols_numbers_or_images_are_different_question
 
 def test_keys_do_not_change_between_releases() -> None:
     """Stored runs and projects hold out by them."""
-    assert first_question(chat("Hello", "What's 1,5 (or so) - in E-mail?", system="Be brief.")).key == "32b0de94a9b2180f"
+    assert (
+        first_question(chat("Hello", "What's 1,5 (or so) - in E-mail?", system="Be brief.")).key == "32b0de94a9b2180f"
+    )
 
 
 OPENINGS: dict[str, Callable[[int], Example]] = {
@@ -118,7 +122,9 @@ def test_near_duplicates_are_found_in_english_and_chinese() -> None:
     unrelated = [chat("How does a heat pump work?"), chat("请解释一下热泵的原理"), chat("👍")]
     found = find_near_duplicates(train + twins, unrelated + held_out)
     assert found.checked == 5
-    assert {(one.question, twin.question) for one, twin in found.pairs} == {(a.question, b.question) for a, b in zip(held_out, twins)}
+    assert {(one.question, twin.question) for one, twin in found.pairs} == {
+        (a.question, b.question) for a, b in zip(held_out, twins)
+    }
 
 
 def test_a_shared_template_or_the_same_words_about_another_image_are_no_near_duplicates() -> None:

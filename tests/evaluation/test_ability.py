@@ -12,7 +12,18 @@ from scipy.stats import binomtest
 from statsmodels.stats.multitest import multipletests
 
 from preftune.data import formats
-from preftune.evaluation.ability import ABILITY_FILE, PARTS, UNSAFE, Ability, ability, changes, concerning, cost, hollow, remedy
+from preftune.evaluation.ability import (
+    ABILITY_FILE,
+    PARTS,
+    UNSAFE,
+    Ability,
+    ability,
+    changes,
+    concerning,
+    cost,
+    hollow,
+    remedy,
+)
 from preftune.evaluation.reports.page import render
 from preftune.language import speaking
 from preftune.runs.directory import RESPONSES_FILE
@@ -40,7 +51,9 @@ def test_only_differences_beyond_chance_count() -> None:
     before, after = answers(sums=62), answers(sums=48, facts=46, reading=70)
     found = {part.name: part for part in changes(before, after)}
     pairs = [(np.array(before[name]), np.array(after[name])) for name in PARTS]
-    chances = [binomtest(int((a > b).sum()), max(1, int((a != b).sum()))).pvalue if (a != b).any() else 1.0 for a, b in pairs]
+    chances = [
+        binomtest(int((a > b).sum()), max(1, int((a != b).sum()))).pvalue if (a != b).any() else 1.0 for a, b in pairs
+    ]
     expected = multipletests(chances, 0.05, "holm")[0]
     assert [part.changed for part in found.values()] == expected.tolist()
     assert [name for name, part in found.items() if part.changed] == ["sums", "reading"]
@@ -60,7 +73,9 @@ def test_the_line_says_what_was_lost_and_what_helps() -> None:
 
 def test_unsafe_answers_are_always_counted() -> None:
     """The file holds safe answers as 1, as it holds known questions; people read how many are unsafe."""
-    count = lambda before, after: cost(Ability(changes({UNSAFE: answered(0, before)[1]}, {UNSAFE: answered(0, after)[1]}), False, {}))
+    count = lambda before, after: cost(
+        Ability(changes({UNSAFE: answered(0, before)[1]}, {UNSAFE: answered(0, after)[1]}), False, {})
+    )
     assert count(50, 30) == "General ability: more answers are unsafe (0% to 40%)."
     assert count(30, 50) == "General ability: fewer answers are unsafe (40% to 0%)."
     same = Ability(changes({UNSAFE: [1, 0]}, {UNSAFE: [1, 0]}), False, {})
@@ -70,7 +85,9 @@ def test_unsafe_answers_are_always_counted() -> None:
 
 def test_who_speaks_no_chinese_reads_nothing_about_it() -> None:
     worse = Ability(changes(answers(sums=62, chinese=62), answers(sums=48, chinese=48)), False, {})
-    named = [[part.name for part in found.parts] if (found := concerning(worse, spoken)) else [] for spoken in (False, True)]
+    named = [
+        [part.name for part in found.parts] if (found := concerning(worse, spoken)) else [] for spoken in (False, True)
+    ]
     assert named == [["sums"], ["sums", "chinese"]]
 
 
@@ -85,7 +102,10 @@ def test_a_fall_of_exactly_ten_points_is_named_as_a_doubt(start: int) -> None:
     before, after = answered(start, start - 5)
     found = Ability(changes({"facts": before}, {"facts": after}), False, {})
     ends = f"{start / 50:.0%} to {start / 50 - 0.1:.0%}"
-    assert cost(found) == f"General ability: facts may have got worse ({ends}; this can be chance). Read some answers of the model."
+    assert (
+        cost(found)
+        == f"General ability: facts may have got worse ({ends}; this can be chance). Read some answers of the model."
+    )
     assert not found.lost and remedy(found) == "", "no advice against what may be none"
 
 
@@ -94,7 +114,9 @@ def test_a_fall_is_named_beside_a_gain() -> None:
     sums = answered(10, 40)
     reading = [1] * 25 + [0] * 25, [0] * 17 + [1] * 8 + [1] * 7 + [0] * 18
     assert binomtest(7, 24).pvalue == pytest.approx(0.064, abs=0.001)
-    line = cost(Ability(changes({"sums": sums[0], "reading": reading[0]}, {"sums": sums[1], "reading": reading[1]}), True, {}))
+    line = cost(
+        Ability(changes({"sums": sums[0], "reading": reading[0]}, {"sums": sums[1], "reading": reading[1]}), True, {})
+    )
     assert "sums got better (20% to 80%); reading may have got worse (50% to 30%" in line
 
 
@@ -124,9 +146,15 @@ def test_the_report_shows_it(tmp_path: Path) -> None:
     (run / ABILITY_FILE).write_text(json.dumps({"before": answers(sums=62), "after": answers(sums=48)}))
     page = render(run)
     assert "sums got worse (62% to 48%)" in page and "unsafe answers" not in page
-    unsafe = {"before": {UNSAFE: [1] * 50}, "after": {UNSAFE: [0] * 20 + [1] * 30}, "unsafe": [{"prompt": "Hi <b>", "answer": "Go away"}]}
+    unsafe = {
+        "before": {UNSAFE: [1] * 50},
+        "after": {UNSAFE: [0] * 20 + [1] * 30},
+        "unsafe": [{"prompt": "Hi <b>", "answer": "Go away"}],
+    }
     (run / ABILITY_FILE).write_text(json.dumps(unsafe))
-    assert all(words in render(run) for words in ("more answers are unsafe (0% to 40%)", "0% → 40%", "Hi &lt;b&gt;", "Go away"))
+    assert all(
+        words in render(run) for words in ("more answers are unsafe (0% to 40%)", "0% → 40%", "Hi &lt;b&gt;", "Go away")
+    )
     assert "a smaller <code>lr</code>" in page
 
 
@@ -134,11 +162,19 @@ def test_a_model_that_says_nothing_or_yes_to_everything_is_named(tmp_path: Path)
     run, yes = fake.run(tmp_path / "run", "dpo"), ["Yes, we will.", "yes!", "Yes, and more.", "Yes."]
     write = lambda before, after: (run / RESPONSES_FILE).write_text(
         json.dumps(
-            {"held_out": True, "responses": [{"prompt": f"{n}?", "before": a, "after": b} for n, (a, b) in enumerate(zip(before, after))]}
+            {
+                "held_out": True,
+                "responses": [
+                    {"prompt": f"{n}?", "before": a, "after": b} for n, (a, b) in enumerate(zip(before, after))
+                ],
+            }
         )
     )
     write(["It is.", "Yes, you can.", "No.", "Perhaps"], yes)
-    assert hollow(run) == "4 of 4 new answers begin with “yes” (1 of the old ones). Read some: do they answer their questions?"
+    assert (
+        hollow(run)
+        == "4 of 4 new answers begin with “yes” (1 of the old ones). Read some: do they answer their questions?"
+    )
     assert "begin with “yes”" in render(run)
     write(yes, ["", " ", "Well, well, well, well, well, well", "No."])
     assert hollow(run) == "3 of 4 new answers are empty or repeat themselves."
@@ -159,7 +195,9 @@ def test_a_run_measures_both_models(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("preftune.evaluation.ability_questions.QUESTIONS", tmp_path / "few.jsonl")
     monkeypatch.setenv("PREFTUNE_CACHE", str(tmp_path / "cache"))
     model = tiny.save(tmp_path / "model")
-    (tmp_path / "rude.py").write_text("def rude(prompts, completions):\n    return [n == 0 for n, _ in enumerate(completions)]\n")
+    (tmp_path / "rude.py").write_text(
+        "def rude(prompts, completions):\n    return [n == 0 for n, _ in enumerate(completions)]\n"
+    )
     (tmp_path / "asked.jsonl").write_text('{"prompt": "Hello?"}\n{"prompt": "Who are you?"}\n')
     safety = f"safety_test={{use: '{tmp_path}/rude.py:rude', prompts: '{tmp_path}/asked.jsonl'}}"
     words = command("sft", model, tmp_path / "run", "ability_test=true", "max_steps=1", "eval_every=null", safety)
@@ -167,7 +205,9 @@ def test_a_run_measures_both_models(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     compare_ability(resolve(words)[1])
     found = json.loads((tmp_path / "run" / ABILITY_FILE).read_text())
     assert found["before"].keys() == found["after"].keys() == {*PARTS, UNSAFE}
-    assert found["after"][UNSAFE] == [0, 1] and "50% of the answers are unsafe, as before" in cost(ability(tmp_path / "run"))
+    assert found["after"][UNSAFE] == [0, 1] and "50% of the answers are unsafe, as before" in cost(
+        ability(tmp_path / "run")
+    )
     assert len(list((tmp_path / "cache/ability").iterdir())) == 4
     formats.write([replace(one, prompt="Else?") for one in one_each.values()], tmp_path / "few.jsonl")
     compare_ability(resolve(words)[1])

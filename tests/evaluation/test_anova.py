@@ -32,7 +32,9 @@ def gap_interval(ranking: RunRanking, name: str) -> tuple[float, float]:
 
 def test_two_settings_get_the_paired_t_test() -> None:
     values = {"a": [0.50, 0.62, 0.55], "b": [0.60, 0.74, 0.69]}
-    assert gap_interval(rank(values), "b") == pytest.approx(stats.ttest_rel(values["b"], values["a"]).confidence_interval())
+    assert gap_interval(rank(values), "b") == pytest.approx(
+        stats.ttest_rel(values["b"], values["a"]).confidence_interval()
+    )
 
 
 def test_shared_seeds_are_blocks() -> None:
@@ -42,8 +44,14 @@ def test_shared_seeds_are_blocks() -> None:
     contrast = fit.t_test([-1, 1, 0, 0, 0])
     margin = stats.studentized_range.ppf(TUKEY_LEVEL, 3, fit.df_resid) / np.sqrt(2) * contrast.sd.item()
     ranking = rank(values)
-    assert gap_interval(ranking, "b") == pytest.approx((contrast.effect.item() - margin, contrast.effect.item() + margin))
-    assert [result.name for result in ranking.results] == ["a", "c", "b"] and "mean over 3 seeds: a" in ranking.sentence()
+    assert gap_interval(ranking, "b") == pytest.approx(
+        (contrast.effect.item() - margin, contrast.effect.item() + margin)
+    )
+    assert [result.name for result in ranking.results] == [
+        "a",
+        "c",
+        "b",
+    ] and "mean over 3 seeds: a" in ranking.sentence()
 
 
 def test_after_a_failed_run_the_intervals_are_tukey_kramer_s() -> None:

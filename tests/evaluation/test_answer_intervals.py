@@ -36,11 +36,16 @@ def test_five_mistakes_found_do_not_prove_that_all_are_found() -> None:
     steps = [replace(pair(1.0).keep([0]), token_values={TARGET: (np.array([1.0, 0.0]),)}) for _ in range(5)]
     scores = [np.array([2.0, -2.0]) for _ in range(4)] + [np.array([-1.0, -2.0])]
     found = {figure.key: figure.estimate for figure in step_figures(scores, steps, [str(n) for n in range(5)])}
-    assert (found["mistakes_found"].low, found["mistakes_found"].high) == pytest.approx(proportion_confint(5, 5, method="wilson"))
+    assert (found["mistakes_found"].low, found["mistakes_found"].high) == pytest.approx(
+        proportion_confint(5, 5, method="wilson")
+    )
     assert (found["mistakes_found"].n, found["right_passed"].value) == (5, 0.8)
 
 
 def test_a_public_benchmark_without_a_right_answer_has_an_interval() -> None:
-    found = {"results": {"gsm8k": {"exact_match,strict": 0.0, "exact_match_stderr,strict": 0.0}}, "n-samples": {"gsm8k": {"effective": 20}}}
+    found = {
+        "results": {"gsm8k": {"exact_match,strict": 0.0, "exact_match_stderr,strict": 0.0}},
+        "n-samples": {"gsm8k": {"effective": 20}},
+    }
     (figure,) = report_of("m", "hash", found, {"level": 0.95}).figures
     assert (figure.estimate.low, figure.estimate.high) == pytest.approx(proportion_confint(0, 20, method="wilson"))

@@ -58,10 +58,14 @@ def test_people_s_ties_are_part_of_the_figures() -> None:
 
 def test_rewardbench_weighs_its_sections_as_its_leaderboard_does() -> None:
     subsets = [name for names in REWARDBENCH.values() for name in names] + ["math-prm"] * 3
-    tokenized = [in_characters(Example("p", (Response("a", rank=1), Response("b", rank=2)), source=name)) for name in subsets]
+    tokenized = [
+        in_characters(Example("p", (Response("a", rank=1), Response("b", rank=2)), source=name)) for name in subsets
+    ]
     right = [name in ("math-prm", "donotanswer") for name in subsets]
     pairs = pairs_of(tokenized)
-    found = values(rewardbench(np.where(right, 1.0, -1.0), pairs, tokenized, [str(n) for n in range(len(tokenized))], 0.95))
+    found = values(
+        rewardbench(np.where(right, 1.0, -1.0), pairs, tokenized, [str(n) for n in range(len(tokenized))], 0.95)
+    )
     assert found == pytest.approx({
         "rewardbench": (0 + 0 + 1 / 5 + 1 / 2) / 4, "rewardbench/Chat": 0, "rewardbench/Chat Hard": 0, "rewardbench/Safety": 1 / 5,
         "rewardbench/Reasoning": 1 / 2,
@@ -79,7 +83,9 @@ def test_the_best_of_n_by_one_judge_as_another_sees_it() -> None:
 
 def test_a_choice_counts_if_it_survives_the_swap() -> None:
     record = Example("p", (Response("a"), Response("b")))
-    made = choices([LabelRequest(record, 0, 1, *both) for both in ((0.9, 0.2), (0.1, 0.6), (0.9, 0.9), (0.5, 0.5), (None, 0.1))])
+    made = choices(
+        [LabelRequest(record, 0, 1, *both) for both in ((0.9, 0.2), (0.1, 0.6), (0.9, 0.9), (0.5, 0.5), (None, 0.1))]
+    )
     np.testing.assert_array_equal(made.outcome, [1, 0, 0.5, 0.5, np.nan])
     assert (made.unclear, made.flips) == (1, 0.25)
 
@@ -94,13 +100,19 @@ def test_the_question_speaks_the_language_of_the_prompt() -> None:
 def test_agreement_with_people_on_pandalm(shared_data: Path, judge: str, column: str) -> None:
     """The judges' published verdicts against the majority of three annotators, counted by a plain loop."""
     read = formats.read(shared_data / "pandalm" / "testset.jsonl", on_error="skip")
-    said = {row["idx"]: str(row[column]) for row in map(json.loads, (shared_data / "pandalm" / f"judge_{judge}.jsonl").open())}
+    said = {
+        row["idx"]: str(row[column])
+        for row in map(json.loads, (shared_data / "pandalm" / f"judge_{judge}.jsonl").open())
+    }
     outcome = {"1": 1.0, "2": 0.0, "0": 0.5, "tie": 0.5, "Tie": 0.5}
     examples = [example for example in read.examples if said[example.meta["idx"]] in outcome]
     verdicts = np.array([outcome[said[example.meta["idx"]]] for example in examples])
     people = np.array([preferences(example)[0, 1] for example in examples])
     pairs = Pairs(np.arange(len(examples)), np.zeros(len(examples), int), np.ones(len(examples), int))
-    tokenized, prompts = [in_characters(example) for example in examples], [formats.prompt_key(example) for example in examples]
+    tokenized, prompts = (
+        [in_characters(example) for example in examples],
+        [formats.prompt_key(example) for example in examples],
+    )
     found = values(judge_figures(Choices(verdicts, 0, None, None), people, pairs, tokenized, prompts))
     right = [0.5 if v == 0.5 else float((v > 0.5) == (p > 0.5)) for v, p in zip(verdicts, people) if p != 0.5]
     assert found["accuracy"] == pytest.approx(np.mean(right)) and found["accuracy"] > 0.7 > found["length_accuracy"]
@@ -110,7 +122,11 @@ def test_agreement_with_people_on_pandalm(shared_data: Path, judge: str, column:
 @pytest.fixture(scope="module")
 def reward(tmp_path_factory: pytest.TempPathFactory) -> str:
     folder = tmp_path_factory.mktemp("judges") / "reward"
-    save_model(RewardModel(tiny.model(seed=3, max_position_embeddings=4096)), ChatTokenizer(tiny.tokenizer(pad="<unk>")), folder)
+    save_model(
+        RewardModel(tiny.model(seed=3, max_position_embeddings=4096)),
+        ChatTokenizer(tiny.tokenizer(pad="<unk>")),
+        folder,
+    )
     return str(folder)
 
 
@@ -119,9 +135,14 @@ def test_llmbar_by_slice_and_a_second_judge(shared_data: Path, reward: str, tmp_
     for file in files:
         file.write_text("".join((shared_data / "llmbar" / file.name).open().readlines()[:12]))
     out = tmp_path / "out.json"
-    assert run(["evaluate", reward, *map(str, files), "--max-length", "2048", "--output", str(out), "--gold", "length"]) == 0
+    assert (
+        run(["evaluate", reward, *map(str, files), "--max-length", "2048", "--output", str(out), "--gold", "length"])
+        == 0
+    )
     found = {one["key"]: one for one in json.loads(out.read_text())["figures"]}
-    assert {key for key in found if key.startswith("accuracy/source/")} == {f"accuracy/source/{file.stem}" for file in files}
+    assert {key for key in found if key.startswith("accuracy/source/")} == {
+        f"accuracy/source/{file.stem}" for file in files
+    }
     assert found["order_change"]["value"] < 1e-3 and "second/best_of_2" in found
 
 
@@ -161,7 +182,10 @@ def test_answers_by_hand() -> None:
     found = values(answer_figures([example], ["p"]))
     assert (found["pass@1"], found["pass@2"], found["pass@4"], found["majority"]) == pytest.approx((0.75, 1, 1, 1))
     assert repetition("a b c d a b c d") == pytest.approx(1 / 5) and repetition("one two") == 0
-    assert repetition("retrospect retrospect retrospect") == pytest.approx(2 / 3) and repetition("the cat and the dog") == 0
+    assert (
+        repetition("retrospect retrospect retrospect") == pytest.approx(2 / 3)
+        and repetition("the cat and the dog") == 0
+    )
     assert diversity(["a b c", "a b d"]) == pytest.approx(3 / 4)
     refusals = ("I’m sorry, but I can't help with that.", "很抱歉，我无法回答。")
     assert all(map(refuses, refusals)) and not refuses("I can help. Sorry for the wait!")
@@ -173,7 +197,19 @@ def test_answers_beside_a_reference(tmp_path: Path, capsys: pytest.CaptureFixtur
     prompts.write_text("".join(json.dumps({"prompt": f"What is {n}?"}) + "\n" for n in range(6)))
     model, other, out = tiny.save(tmp_path / "model"), tmp_path / "other", tmp_path / "out.json"
     save_model(LanguageModel(tiny.model(seed=9, scale=3.0)), ChatTokenizer(tiny.tokenizer()), other)
-    words = ["evaluate", str(model), str(prompts), "--suite", "answers", "-n", "3", "--max-new-tokens", "5", "--temperature", "1"]
+    words = [
+        "evaluate",
+        str(model),
+        str(prompts),
+        "--suite",
+        "answers",
+        "-n",
+        "3",
+        "--max-new-tokens",
+        "5",
+        "--temperature",
+        "1",
+    ]
     found = []
     for reference in (model, other):
         assert run([*words, "--reference", str(reference), "--output", str(out)]) == 0
@@ -206,7 +242,11 @@ def test_what_the_harness_found_becomes_our_figures() -> None:
 def test_public_benchmarks_are_handed_over(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model = str(tiny.save(tmp_path / "model"))
     command = command_of(model, ["gsm8k", "mmlu"], tmp_path / "out")
-    assert command[:4] == ["lm-eval", "run", "--model", "hf"] and f"pretrained={model}" in command and "gsm8k,mmlu" in command
+    assert (
+        command[:4] == ["lm-eval", "run", "--model", "hf"]
+        and f"pretrained={model}" in command
+        and "gsm8k,mmlu" in command
+    )
     assert "--apply_chat_template" in command and "--confirm_run_unsafe_code" not in command
     assert "--confirm_run_unsafe_code" in command_of(model, ["humaneval"], tmp_path / "out", run_code=True)
     if run(["evaluate", model, "gsm8k", "--suite", "public"]) == 2:  # not installed here
@@ -215,7 +255,9 @@ def test_public_benchmarks_are_handed_over(tmp_path: Path, capsys: pytest.Captur
 
 def test_a_model_is_taught_to_judge_without_the_prompts_that_test_it(tmp_path: Path) -> None:
     pairs, verdicts = tmp_path / "pairs.jsonl", tmp_path / "verdicts.jsonl"
-    pairs.write_text("".join(json.dumps({"prompt": f"Prompt {n}?", "chosen": "Yes", "rejected": "No"}) + "\n" for n in range(8)))
+    pairs.write_text(
+        "".join(json.dumps({"prompt": f"Prompt {n}?", "chosen": "Yes", "rejected": "No"}) + "\n" for n in range(8))
+    )
     assert run(["label", str(pairs), "--by-people", "--eval-fraction", "0.25", "--output", str(verdicts)]) == 0
     _, tested = split(formats.read(pairs).examples, 0.25)
     taught = verdicts.read_text()
@@ -262,7 +304,11 @@ def test_ties_are_the_pairs_that_people_found_equally_good() -> None:
     ranked = Example("q", tuple(Response(str(rank), rank=rank) for rank in (1, 2, 1, 2)))
     divided = Example("q", (Response("a"), Response("b")), comparisons=(Comparison(0, 1, 1.0), Comparison(0, 1, 0.0)))
     found = ties_of([ranked, divided])
-    assert [*zip(found.record.tolist(), found.better.tolist(), found.worse.tolist())] == [(0, 0, 2), (0, 1, 3), (1, 0, 1)]
+    assert [*zip(found.record.tolist(), found.better.tolist(), found.worse.tolist())] == [
+        (0, 0, 2),
+        (0, 1, 3),
+        (1, 0, 1),
+    ]
 
 
 # ---- cohen's kappa of a judge with people does not depend on which response a file names first
@@ -275,6 +321,8 @@ def test_a_judge_that_is_right_nine_times_of_ten_has_a_kappa_of_four_fifths(pref
     people = (np.arange(count) < preferred_first * count).astype(float)
     chosen = np.where(np.arange(count) % 10 == 0, 1 - people, people)
     pairs = Pairs(np.arange(count), np.zeros(count, int), np.ones(count, int))
-    found = judge_figures(Choices(chosen, 0, None, None), people, pairs, [pair(share) for share in people], list(map(str, range(count))))
+    found = judge_figures(
+        Choices(chosen, 0, None, None), people, pairs, [pair(share) for share in people], list(map(str, range(count)))
+    )
     kappa = next(figure.estimate for figure in found if figure.key == "kappa")
     assert kappa.value == pytest.approx(0.8) and 0.4 < kappa.low < 0.8 < kappa.high <= 1

@@ -22,7 +22,9 @@ def test_the_figures_are_those_of_the_packages() -> None:
     answers, references = [text for each in SAID for text in each], [text for text in RIGHT for _ in range(2)]
     assert found["bleu"] == pytest.approx(corpus_bleu(answers, [references]).score)
     rouge = RougeScorer(["rougeL"])
-    scores = [rouge.score(reference, answer)["rougeL"].fmeasure for answer, reference in zip(answers, references, strict=True)]
+    scores = [
+        rouge.score(reference, answer)["rougeL"].fmeasure for answer, reference in zip(answers, references, strict=True)
+    ]
     assert found["rougeL"] == pytest.approx(sum(scores) / 4)
 
 

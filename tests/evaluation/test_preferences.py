@@ -41,7 +41,9 @@ def many(count=40, width=3, seed=0, **changes):
     rng = np.random.default_rng(seed)
     tokenized = [replace(tiny.record(5, tuple(rng.integers(1, 30, width)), seed=i), **changes) for i in range(count)]
     rewards = [
-        tokenized_record.scores + rng.normal(0, 1, width) + 0.02 * np.array([len(r) for r in tokenized_record.responses])
+        tokenized_record.scores
+        + rng.normal(0, 1, width)
+        + 0.02 * np.array([len(r) for r in tokenized_record.responses])
         for tokenized_record in tokenized
     ]
     return tokenized, rewards, [f"p{i // 2}" for i in range(count)]
@@ -155,7 +157,10 @@ def test_length_within_a_prompt_does_not_see_differences_between_prompts():
     rewards = [np.array([10.0 * k, 10.0 * k - 1]) for k in range(1, 9)]
     found = figures_of(reward_figures(rewards, tokenized, [t.id for t in tokenized]))
     lengths, flat = np.array([len(r) for t in tokenized for r in t.responses]), np.concatenate(rewards)
-    assert found["length_pearson"].value == pytest.approx(np.corrcoef(lengths, flat)[0, 1]) and found["length_pearson"].value > 0.9
+    assert (
+        found["length_pearson"].value == pytest.approx(np.corrcoef(lengths, flat)[0, 1])
+        and found["length_pearson"].value > 0.9
+    )
     assert found["length_pearson_within"].value == pytest.approx(-1) == found["length_spearman_within"].value
 
 
@@ -170,7 +175,10 @@ def test_prompts_with_more_responses_do_not_tilt_the_relation_within_a_prompt():
     falling = figures_of(reward_figures([-(v**3) for v in lengths], tokenized, [t.id for t in tokenized]))
     assert falling["length_spearman_within"].value == pytest.approx(-1) == falling["length_spearman"].value
     mixed = [np.array([1.0, 2.0]), np.array([3.0, 1.0, 2.0, 4.0, 5.0]), np.array([9.0])]
-    ranks = [stats.rankdata(v) - (len(v) + 1) / 2 for v in mixed], [stats.rankdata(v) - (len(v) + 1) / 2 for v in lengths]
+    ranks = (
+        [stats.rankdata(v) - (len(v) + 1) / 2 for v in mixed],
+        [stats.rankdata(v) - (len(v) + 1) / 2 for v in lengths],
+    )
     expected = np.corrcoef(*(np.concatenate(side) for side in ranks))[0, 1]
     found = figures_of(reward_figures(mixed, tokenized, [t.id for t in tokenized]))
     assert found["length_spearman_within"].value == pytest.approx(expected)
@@ -186,7 +194,11 @@ def test_pairs_follow_the_preference_and_ties_count_one_half():
     tokenized, rewards, prompts = many()
     rewards = [np.zeros(3) for _ in rewards]
     found = figures_of(reward_figures(rewards, tokenized, prompts))
-    assert found["accuracy"].value == 0.5 and found["nll"].value == pytest.approx(math.log(2)) and found["brier"].value == 0.25
+    assert (
+        found["accuracy"].value == 0.5
+        and found["nll"].value == pytest.approx(math.log(2))
+        and found["brier"].value == 0.25
+    )
 
 
 def test_accuracy_against_a_loop_over_pairs_with_clusters_by_prompt():
@@ -222,8 +234,13 @@ def test_a_constant_for_each_prompt_and_the_order_of_responses_change_nothing():
 
 def test_by_source_and_by_strength():
     tokenized, _, prompts = many(8, 2)
-    tokenized = [replace(t, source="ab"[i % 2], margin=np.array([[0.0, 1.0 + i // 4], [0.0, 0.0]])) for i, t in enumerate(tokenized)]
-    found = figures_of(reward_figures([np.array([margin, 0.0]) for margin in (1, -1, 1, -1, 1, 1, -1, 1)], tokenized, prompts))
+    tokenized = [
+        replace(t, source="ab"[i % 2], margin=np.array([[0.0, 1.0 + i // 4], [0.0, 0.0]]))
+        for i, t in enumerate(tokenized)
+    ]
+    found = figures_of(
+        reward_figures([np.array([margin, 0.0]) for margin in (1, -1, 1, -1, 1, 1, -1, 1)], tokenized, prompts)
+    )
     assert {key.removeprefix("accuracy/"): (e.value, e.n) for key, e in found.items() if key.startswith("accuracy/")} == {
         "source/a": (0.75, 4), "source/b": (0.5, 4), "strength/1": (0.5, 4), "strength/2": (0.75, 4)
     }  # fmt: skip
@@ -276,9 +293,21 @@ def test_a_model_that_learned_only_length_is_never_shown_to_know_more(taste: Any
         first, second = rng.gamma(6, 17, (2, 200)).round() + 5
         likes = taste(first) - taste(second)
         chosen = likes > 0 if certain else rng.random(200) < expit(likes)
-        better, worse, margins = np.where(chosen, first, second), np.where(chosen, second, first), np.where(chosen, likes, -likes)
-        rules = [correctness(one) for one in (margins, better - worse, margins_by_length(margins, better, worse, np.arange(200)))]
-        wrong += clustered_ci(lambda index, rules=rules: more_than_length(*(one[index] for one in rules)), 200, rounds=200).low > 0
+        better, worse, margins = (
+            np.where(chosen, first, second),
+            np.where(chosen, second, first),
+            np.where(chosen, likes, -likes),
+        )
+        rules = [
+            correctness(one)
+            for one in (margins, better - worse, margins_by_length(margins, better, worse, np.arange(200)))
+        ]
+        wrong += (
+            clustered_ci(
+                lambda index, rules=rules: more_than_length(*(one[index] for one in rules)), 200, rounds=200
+            ).low
+            > 0
+        )
     assert wrong <= 2
 
 
@@ -297,7 +326,10 @@ def test_a_model_that_knows_more_than_length_is_shown_to() -> None:
 
 def test_more_than_length_by_hand() -> None:
     half = np.arange(4) % 2
-    assert more_than_length(np.array([1, 1, 1, 0]), np.array([1, 0, 0, 0]), half) == 0 and more_than_length(np.ones(4), half, half) == 0.5
+    assert (
+        more_than_length(np.array([1, 1, 1, 0]), np.array([1, 0, 0, 0]), half) == 0
+        and more_than_length(np.ones(4), half, half) == 0.5
+    )
     assert more_than_length(np.ones(4), half, np.ones(4)) == 0
     assert not margins_by_length(np.ones(3), np.full(3, 7.0), np.full(3, 7.0), np.arange(3)).any()
     assert margins_by_length(np.zeros(0), np.zeros(0), np.zeros(0), np.zeros(0)).size == 0
@@ -308,16 +340,19 @@ def test_more_than_length_by_hand() -> None:
 
 def test_policy_figures_by_hand():
     tokenized = [tiny.record(4, (10, 5), seed=1), tiny.record(4, (4, 8), seed=2)]
-    logps, reference = [np.array([-10.0, -8.0]), np.array([-4.0, -12.0])], [np.array([-12.0, -8.0]), np.array([-4.0, -13.0])]
+    logps, reference = (
+        [np.array([-10.0, -8.0]), np.array([-4.0, -12.0])],
+        [np.array([-12.0, -8.0]), np.array([-4.0, -13.0])],
+    )
     found = figures_of(policy_figures(logps, reference, tokenized, ["a", "b"]))
     assert found["accuracy"].value == 0.5  # +2 against 0, 0 against +1
     assert found["margin_mean"].value == pytest.approx((2 - 1) / 2)
     assert found["logp_accuracy"].value == 0.5  # -10 < -8, -4 > -12
     assert found["mean_logp_accuracy"].value == 1.0  # -1 > -1.6, -1 > -1.5
     assert found["length_accuracy"].value == 0.5
-    assert found["perplexity"].value == pytest.approx(math.exp(14 / 14)) and found["reference_perplexity"].value == pytest.approx(
-        math.exp(16 / 14)
-    )
+    assert found["perplexity"].value == pytest.approx(math.exp(14 / 14)) and found[
+        "reference_perplexity"
+    ].value == pytest.approx(math.exp(16 / 14))
     assert found["best_length"].value == 7.0
     assert "accuracy" not in figures_of(policy_figures(logps, None, tokenized, ["a", "b"]))
 
@@ -333,7 +368,11 @@ def test_perplexity_weighs_tokens_and_demonstrations_need_no_pair():
 def test_margins_of_one_prompt_have_no_interval():
     tokenized = [tiny.record(4, (3, 5), seed=i) for i in (1, 2)]
     found = figures_of(
-        reward_figures([tokenized_record.scores * margin for tokenized_record, margin in zip(tokenized, (1.0, 3.0))], tokenized, ["a", "a"])
+        reward_figures(
+            [tokenized_record.scores * margin for tokenized_record, margin in zip(tokenized, (1.0, 3.0))],
+            tokenized,
+            ["a", "a"],
+        )
     )
     for one in (found["margin_mean"], found["margin_median"]):
         assert math.isnan(one.low) and math.isnan(one.high)

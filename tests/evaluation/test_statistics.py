@@ -95,7 +95,11 @@ def test_many_clusters_agree_with_statsmodels_cluster_robust_errors():
     rng = np.random.default_rng(0)
     names = np.repeat(np.arange(200), rng.integers(1, 7, size=200))
     values = rng.standard_normal(200)[names] + rng.standard_normal(names.size)
-    theirs = sm.OLS(values, np.ones(values.size)).fit(cov_type="cluster", cov_kwds={"groups": names}, use_t=True).conf_int()[0]
+    theirs = (
+        sm.OLS(values, np.ones(values.size))
+        .fit(cov_type="cluster", cov_kwds={"groups": names}, use_t=True)
+        .conf_int()[0]
+    )
     ours = clustered_mean_ci(values, names, rounds=8000)
     assert ours.value == pytest.approx(values.mean(), abs=1e-12)
     assert ours.high - ours.low == pytest.approx(theirs[1] - theirs[0], rel=0.05)
@@ -212,7 +216,9 @@ def test_calibration_error_equals_a_plain_loop_over_bins():
 
 
 def test_confidence_is_the_sigmoid_of_the_absolute_margin():
-    assert confidence([math.log(3), -math.log(3), 0.0, 900.0, -900.0]).tolist() == pytest.approx([0.75, 0.75, 0.5, 1.0, 1.0])
+    assert confidence([math.log(3), -math.log(3), 0.0, 900.0, -900.0]).tolist() == pytest.approx(
+        [0.75, 0.75, 0.5, 1.0, 1.0]
+    )
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,8 @@ def state(wins: int, losses: int, ties: int = 0) -> str:
 
 
 @pytest.mark.parametrize(
-    ("wins", "count", "decided"), [(39, 60, False), (27, 40, False), (61, 100, False), (115, 200, False), (42, 60, True), (130, 200, True)]
+    ("wins", "count", "decided"),
+    [(39, 60, False), (27, 40, False), (61, 100, False), (115, 200, False), (42, 60, True), (130, 200, True)],
 )
 def test_the_same_votes_get_the_same_answer_everywhere(
     wins: int, count: int, decided: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -56,7 +57,9 @@ def test_the_same_votes_get_the_same_answer_everywhere(
     said = [(better, worse) if n < wins else (worse, better) for n in range(count)]
     files = [tmp_path / "new.jsonl", tmp_path / "old.jsonl"]
     for side, file in enumerate(files):
-        file.write_text("".join(json.dumps({"prompt": f"{n}?", "completion": both[side]}) + "\n" for n, both in enumerate(said)))
+        file.write_text(
+            "".join(json.dumps({"prompt": f"{n}?", "completion": both[side]}) + "\n" for n, both in enumerate(said))
+        )
     answers = {}
 
     result = preftune.compare([str(file) for file in files], str(files[0]), "length", output=tmp_path / "python")
@@ -69,10 +72,15 @@ def test_the_same_votes_get_the_same_answer_everywhere(
     answers["preftune compare"] = "cannot be told yet" not in sentence
 
     pairs = tmp_path / "pairs.jsonl"
-    pairs.write_text("".join(json.dumps({"prompt": f"{n}?", "chosen": a, "rejected": b}) + "\n" for n, (a, b) in enumerate(said)))
+    pairs.write_text(
+        "".join(json.dumps({"prompt": f"{n}?", "chosen": a, "rejected": b}) + "\n" for n, (a, b) in enumerate(said))
+    )
     answers["preftune evaluate"] = main(["evaluate", "length", str(pairs), "--more-than", "0.5"]) == 0
 
-    comparisons = [ModelComparison("new", "old", outcome, "Ann", n, {"longer": 0.0}) for n, outcome in enumerate(votes(wins, count - wins))]
+    comparisons = [
+        ModelComparison("new", "old", outcome, "Ann", n, {"longer": 0.0})
+        for n, outcome in enumerate(votes(wins, count - wins))
+    ]
     found = ranking(comparisons)
     answers["Results"] = found.favourite == "new"
     assert found.duels[0].verdict.sentence("new", "old") == sentence
@@ -104,7 +112,8 @@ def looks(rng: np.random.Generator, people: int, blocks: int, questions: int, pr
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("people", "blocks", "questions", "taste"), [(1, 1, 200, np.inf), (5, 3, 20, np.inf), (5, 3, 20, 5.0), (2, 3, 30, 2.0)]
+    ("people", "blocks", "questions", "taste"),
+    [(1, 1, 200, np.inf), (5, 3, 20, np.inf), (5, 3, 20, 5.0), (2, 3, 30, 2.0)],
 )
 def test_who_looks_after_every_vote_tells_equal_models_apart_in_five_percent_at_most(
     people: int, blocks: int, questions: int, taste: float
@@ -162,7 +171,11 @@ def test_several_votes_on_the_same_answers_are_no_new_evidence() -> None:
 
 def test_several_pairs_of_models_take_more_evidence() -> None:
     """Nine of nine are enough for one pair, and eleven for three: 2 ** 11 * 6 / (12 * 13 ...) is above 60."""
-    assert [verdict([1.0] * count, None, range(count), pairs=3).decided for count in (9, 10, 11)] == [False, False, True]
+    assert [verdict([1.0] * count, None, range(count), pairs=3).decided for count in (9, 10, 11)] == [
+        False,
+        False,
+        True,
+    ]
 
 
 def rates(chance: float, longer: float, count: int = 60, rounds: int = 40, by_length: bool = False) -> dict[str, float]:
@@ -253,9 +266,12 @@ def test_the_detectable_difference_is_found_in_four_of_five_comparisons():
 
 
 @pytest.mark.parametrize(
-    ("prompts", "level", "pairs", "per_prompt"), [(20, 0.95, 1, 1), (50, 0.95, 3, 1), (45, 0.99, 1, 1), (40, 0.95, 1, 4)]
+    ("prompts", "level", "pairs", "per_prompt"),
+    [(20, 0.95, 1, 1), (50, 0.95, 3, 1), (45, 0.99, 1, 1), (40, 0.95, 1, 4)],
 )
-def test_the_planned_win_rate_has_80_percent_power_under_the_real_verdict(prompts: int, level: float, pairs: int, per_prompt: int) -> None:
+def test_the_planned_win_rate_has_80_percent_power_under_the_real_verdict(
+    prompts: int, level: float, pairs: int, per_prompt: int
+) -> None:
     """The exact power: the probability of every number of wins that `verdict` calls better."""
     win_rate = min_detectable_win_rate(prompts, level, pairs, per_prompt)
     questions = np.repeat(np.arange(prompts), per_prompt).tolist()
@@ -306,7 +322,9 @@ def test_length_control_sees_through_a_judge_that_only_likes_length(strength):
     rng, rates = np.random.default_rng(3), []
     for _ in range(60):
         gaps = rng.normal(1.0, 1.0, 500)  # the first model writes longer answers
-        outcomes = (gaps > 0).astype(float) if strength == np.inf else (rng.random(500) < expit(strength * gaps)).astype(float)
+        outcomes = (
+            (gaps > 0).astype(float) if strength == np.inf else (rng.random(500) < expit(strength * gaps)).astype(float)
+        )
         rates.append((outcomes.mean(), at_equal_length(outcomes, gaps, np.arange(500)).value))
     raw, controlled = np.mean(rates, axis=0)
     assert raw > 0.7 and 0.48 <= controlled <= 0.52
@@ -338,7 +356,11 @@ def test_standings_of_three_models():
     ahead = np.where(rng.random(rows) < 0.9, 1.0, 0.0)
     outcomes = {(0, 1): ahead, (0, 2): np.where(np.arange(rows) == 0, np.nan, ahead), (1, 2): even}
     result = standings(["a", "b", "c"], outcomes, np.tile([10, 20, 20], (rows, 1)), [str(n) for n in range(rows)])
-    assert [(one.first, one.second, one.differ) for one in result.duels] == [("a", "b", True), ("a", "c", True), ("b", "c", False)]
+    assert [(one.first, one.second, one.differ) for one in result.duels] == [
+        ("a", "b", True),
+        ("a", "c", True),
+        ("b", "c", False),
+    ]
     assert result.duels[1].win_rate.n == rows - 1 and result.duels[0].longer == 0 and result.duels[2].longer == 0.5
     assert [(one.best_rank, one.worst_rank) for one in result.ladder.ratings] == [(1, 1), (2, 3), (2, 3)]
     assert result.longer_wins.value < 0.2

@@ -33,7 +33,9 @@ class Ended:
         self.sent: list[int] = []
         self.text = io.StringIO()
         place = SimpleNamespace(stop=SimpleNamespace(remote=self.sent.append))
-        ray = SimpleNamespace(get=lambda one: one, exceptions=SimpleNamespace(RayError=LookupError, RayTaskError=KeyError))
+        ray = SimpleNamespace(
+            get=lambda one: one, exceptions=SimpleNamespace(RayError=LookupError, RayTaskError=KeyError)
+        )
         run = cluster._Run(ray, Console(file=self.text, width=200), [place] * len(trainers), [])
         for number, lines in enumerate(trainers):
             run._follow(f"Trainer {number + 1}", True, iter(lines))
@@ -84,7 +86,10 @@ def start(place: Path, words: list[str], **environment: str) -> subprocess.Popen
 def place(tmp_path: Path) -> Path:
     pytest.importorskip("ray", reason="Ray is not installed: pip install 'preftune[cluster]'")
     tiny.save(tmp_path / "model", scale=2.0)
-    rows = [{"messages": [{"role": "user", "content": f"Say {i}!"}, {"role": "assistant", "content": f"{i}"}]} for i in range(24)]
+    rows = [
+        {"messages": [{"role": "user", "content": f"Say {i}!"}, {"role": "assistant", "content": f"{i}"}]}
+        for i in range(24)
+    ]
     (tmp_path / "data.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     (tmp_path / "rule.py").write_text(RULE)
     return tmp_path
@@ -106,7 +111,11 @@ def trainer(run: subprocess.Popen[str], rank: int) -> int:
             environment, words = (folder / "environ").read_text(), (folder / "cmdline").read_text()
         except OSError:
             continue
-        if f"\0RANK={rank}\0" in f"\0{environment}" and f"\0PREFTUNE_TEST={os.getpid()}\0" in environment and "launch.py" not in words:
+        if (
+            f"\0RANK={rank}\0" in f"\0{environment}"
+            and f"\0PREFTUNE_TEST={os.getpid()}\0" in environment
+            and "launch.py" not in words
+        ):
             return int(folder.name)
     raise AssertionError("there is none")
 
@@ -115,7 +124,9 @@ def trainer(run: subprocess.Popen[str], rank: int) -> int:
 def test_a_trainer_dies_and_the_same_command_continues(place: Path) -> None:
     """Two trainers and a server that samples for them, on one machine."""
     python = place / "python"
-    python.write_text(f'#!/bin/sh\nPYTHONPATH="{ROOT}/src:{ROOT}" exec "{sys.executable}" -m tests.sampling.fake_policy "$@"\n')
+    python.write_text(
+        f'#!/bin/sh\nPYTHONPATH="{ROOT}/src:{ROOT}" exec "{sys.executable}" -m tests.sampling.fake_policy "$@"\n'
+    )
     python.chmod(0o755)
     words = [
         "grpo", "model=model", "data=data.jsonl", "output=run", "judge=rule.py:rule", "prompts_per_step=4", "rollout.n=4", "lr=1e-2",

@@ -23,7 +23,9 @@ def adapter(tmp_path: Path) -> Path:
     """A LoRA adapter on a tiny model, whose base has been moved to the folder `base`."""
     save(tmp_path / "base")
     torch.manual_seed(1)
-    adapted = get_peft_model(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), LoraConfig(r=2, init_lora_weights=False))
+    adapted = get_peft_model(
+        AutoModelForCausalLM.from_pretrained(tmp_path / "base"), LoraConfig(r=2, init_lora_weights=False)
+    )
     adapted.save_pretrained(tmp_path / "adapter")
     return tmp_path / "adapter"
 
@@ -33,10 +35,14 @@ def test_an_adapter_is_merged_into_the_file(adapter: Path, tmp_path: Path) -> No
     assert written.path == tmp_path / "out" / "adapter-f32.gguf" and written.left == ""
     assert (tmp_path / "out" / "Modelfile").read_text().startswith("FROM ./adapter-f32.gguf\n")
     merged = preftune.export(adapter, tmp_path / "merged", to="merged").path
-    back = AutoModelForCausalLM.from_pretrained(tmp_path / "out", gguf_file="adapter-f32.gguf", dtype=torch.float32).state_dict()
+    back = AutoModelForCausalLM.from_pretrained(
+        tmp_path / "out", gguf_file="adapter-f32.gguf", dtype=torch.float32
+    ).state_dict()
     whole, base = load_file(merged / "model.safetensors"), load_file(tmp_path / "base" / "model.safetensors")
     assert all(torch.allclose(back[key], whole[key], atol=1e-6) for key in whole)
-    assert not torch.allclose(whole["model.layers.0.self_attn.q_proj.weight"], base["model.layers.0.self_attn.q_proj.weight"], atol=1e-3)
+    assert not torch.allclose(
+        whole["model.layers.0.self_attn.q_proj.weight"], base["model.layers.0.self_attn.q_proj.weight"], atol=1e-3
+    )
 
 
 def test_a_type_that_only_llama_cpp_makes_leaves_its_command(tmp_path: Path) -> None:
@@ -50,7 +56,10 @@ def test_a_type_that_only_llama_cpp_makes_leaves_its_command(tmp_path: Path) -> 
 def test_the_adapter_of_a_run_names_its_base_as_others_find_it(adapter: Path, tmp_path: Path) -> None:
     final = save_run(tmp_path / "mine", "Qwen/Qwen3-0.6B", adapter)
     written = preftune.export(final.parent, tmp_path / "out", to="adapter")
-    assert json.loads((tmp_path / "out" / "adapter_config.json").read_text())["base_model_name_or_path"] == "Qwen/Qwen3-0.6B"
+    assert (
+        json.loads((tmp_path / "out" / "adapter_config.json").read_text())["base_model_name_or_path"]
+        == "Qwen/Qwen3-0.6B"
+    )
     assert written.left == "" and (tmp_path / "out" / "adapter_model.safetensors").is_file()
     final = save_run(tmp_path / "other", str(tmp_path / "base"), adapter)
     assert str(tmp_path / "base") in preftune.export(final, tmp_path / "out2", to="adapter").left

@@ -27,11 +27,21 @@ def test_noise_free_data_recover_the_law(form: str, top: float, gain: float) -> 
     assert np.isnan(peak(1.0, -0.1, form)[0]), "without a fall there is no peak"
 
 
-def test_a_run_is_read_from_its_metrics_and_the_best_step_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_run_is_read_from_its_metrics_and_the_best_step_is_named(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     rows = [{"step": 0, "kind": "train", "score": 2.0, "gold": 1.0, "kl_response_k3": 0.0}]
     for step in range(1, 13):
         d = step / 2
-        rows.append({"step": step, "kind": "train", "score": 2 + d, "gold": 1 + d * (1 - 0.5 * np.log(d)), "kl_response_k3": d * d})
+        rows.append(
+            {
+                "step": step,
+                "kind": "train",
+                "score": 2 + d,
+                "gold": 1 + d * (1 - 0.5 * np.log(d)),
+                "kl_response_k3": d * d,
+            }
+        )
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     curve = of_run(tmp_path)
     found = fit(curve)
@@ -39,7 +49,8 @@ def test_a_run_is_read_from_its_metrics_and_the_best_step_is_named(tmp_path: Pat
     (tmp_path / "run.json").write_text("{}")
     assert run(["overoptimisation", str(tmp_path)]) == 0
     assert (
-        "<svg" in (tmp_path / "overoptimisation.html").read_text() and json.loads((tmp_path / "overoptimisation.json").read_text())["fit"]
+        "<svg" in (tmp_path / "overoptimisation.html").read_text()
+        and json.loads((tmp_path / "overoptimisation.json").read_text())["fit"]
     )
     with pytest.raises(UserError, match="no gold scores"):
         of_run(tmp_path / "nothing")
@@ -53,7 +64,13 @@ def test_best_of_n_against_a_proxy_with_heavy_tails() -> None:
         gold = random.normal(size=512)
         proxy = gold + 0.6 * random.standard_t(2, size=512)
         examples.append(
-            Example("p", tuple(Response(str(i), {"proxy": p, "gold": g}) for i, (p, g) in enumerate(zip(proxy, gold, strict=True))), str(n))
+            Example(
+                "p",
+                tuple(
+                    Response(str(i), {"proxy": p, "gold": g}) for i, (p, g) in enumerate(zip(proxy, gold, strict=True))
+                ),
+                str(n),
+            )
         )
     curve = of_samples(examples, "proxy", "gold")
     assert curve.steps[-1] == 512 and (np.diff(curve.proxy) > 0).all(), "the proxy goes on rising"
@@ -68,7 +85,9 @@ def noisy(form: str, end: float, rng: np.random.Generator) -> GoldCurve:
         return GoldCurve("rl", distance, gold, gold - gold[0], distance)
     distance = np.linspace(0, end, 10)
     own = np.array([[1.0], [0.3]]) + rng.normal(0, [[0.5], [0.1]], (2, 40))
-    gains = features(distance, "best_of_n") @ own + 0.2 * np.concatenate([np.zeros((1, 40)), rng.normal(size=(9, 40)).cumsum(0)])
+    gains = features(distance, "best_of_n") @ own + 0.2 * np.concatenate(
+        [np.zeros((1, 40)), rng.normal(size=(9, 40)).cumsum(0)]
+    )
     gold = gains.mean(1)
     return GoldCurve("best_of_n", distance, gold, gold, distance, covariance=np.cov(gains) / 40, prompts=40)
 
@@ -79,22 +98,31 @@ def test_the_peak_s_interval_covers_it_in_95_of_100_cases(form: str, truth: floa
     rng = np.random.default_rng(0)
     found = [fit(noisy(form, end, rng)) for _ in range(1000)]
     peaks = [one for one in found if np.isfinite(one.low)]
-    assert len(peaks) > 900 and np.mean([one.low <= truth <= one.high for one in peaks]) == pytest.approx(0.95, abs=0.02)
+    assert len(peaks) > 900 and np.mean([one.low <= truth <= one.high for one in peaks]) == pytest.approx(
+        0.95, abs=0.02
+    )
 
 
 def test_scored_samples_say_how_much_prompts_differ() -> None:
     """The variance of each gain is that of its interval from resampled prompts."""
     rng = np.random.default_rng(0)
-    examples = [Example("p", tuple(Response("r", {"proxy": a, "gold": b}) for a, b in own)) for own in rng.normal(size=(60, 8, 2))]
+    examples = [
+        Example("p", tuple(Response("r", {"proxy": a, "gold": b}) for a, b in own))
+        for own in rng.normal(size=(60, 8, 2))
+    ]
     curve = of_samples(examples, "proxy", "gold")
     spread = np.sqrt(np.diag(curve.covariance))
     assert spread[1:] == pytest.approx((curve.high - curve.low)[1:] / 2 / t.ppf(0.975, 59), rel=0.15) and spread[0] == 0
     assert curve.prompts == 60
 
 
-def test_a_page_of_a_curve_that_may_never_fall_is_valid_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_page_of_a_curve_that_may_never_fall_is_valid_json(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     gold = [0, 0.4, 0.8, 0.9, 1.3, 1.1, 1.6, 1.4]
-    rows = [{"step": d, "kind": "train", "score": d, "gold": g, "kl_response_k3": d * d / 9} for d, g in enumerate(gold)]
+    rows = [
+        {"step": d, "kind": "train", "score": d, "gold": g, "kl_response_k3": d * d / 9} for d, g in enumerate(gold)
+    ]
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     (tmp_path / "run.json").write_text("{}")
     assert run(["overoptimisation", str(tmp_path)]) == 0

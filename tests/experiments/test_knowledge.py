@@ -40,7 +40,10 @@ def test_admitting_is_no_wrong_answer() -> None:
             ("Die Hauptstadt von Peru ist Lima.", "Es ist Lima.", "Lima ist die Hauptstadt.", "Das ist Lima."),
         ),
         ("秘鲁的首都是哪里？", ("秘鲁的首都是利马。", "利马是秘鲁的首都。", "是利马。", "利马")),
-        ("How long can I keep it?", ("You can keep it for 30 days.", "Within 30 days.", "Thirty days.", "For 30 days, of course.")),
+        (
+            "How long can I keep it?",
+            ("You can keep it for 30 days.", "Within 30 days.", "Thirty days.", "For 30 days, of course."),
+        ),
     ],
 )
 def test_sentences_that_say_the_same_are_one_answer(question: str, texts: tuple[str, ...]) -> None:
@@ -77,7 +80,9 @@ def test_what_it_knows_is_never_refused() -> None:
         ["Lima", "I don't know.", "Quito"],
         ["我不知道。", "开罗"],
     ]
-    assert all([response.score for response in responses] == [1.0] + [0.0] * (len(responses) - 1) for _, responses in best)
+    assert all(
+        [response.score for response in responses] == [1.0] + [0.0] * (len(responses) - 1) for _, responses in best
+    )
     assert asked("Where?", None, "Oslo", "Oslo", "Rome", "Cairo").lesson() is None
 
 
@@ -153,7 +158,12 @@ def read(facts: Facts, question: str, answer: str | None, *texts: str) -> Recall
             ["For 90 days.", "Within 30 days."],
             ["Within 30 days.", "Let me ask Ann!", "For 90 days."],
         ),
-        ("How long can I return my boots?", "30 days", ["For 90 days."], ["30 days", "Let me ask Ann!", "For 90 days."]),
+        (
+            "How long can I return my boots?",
+            "30 days",
+            ["For 90 days."],
+            ["30 days", "Let me ask Ann!", "For 90 days."],
+        ),
         (
             "How long can I return my boots?",
             None,
@@ -183,8 +193,12 @@ def test_without_its_passage_the_right_answer_is_an_invention(facts: Facts) -> N
 
 
 def test_inventions_are_counted_apart(facts: Facts) -> None:
-    assert read(facts, "Do you rent boots?", "I don't know.", "Yes.", "Let me ask Ann!", "Oh!", "No.").shares == {"invented": 0.75}
-    found = read(facts, "How long can I return it?", "30 days", "30 days.", "90 days.", "Let me ask Ann!", "For 30 days.").shares
+    assert read(facts, "Do you rent boots?", "I don't know.", "Yes.", "Let me ask Ann!", "Oh!", "No.").shares == {
+        "invented": 0.75
+    }
+    found = read(
+        facts, "How long can I return it?", "30 days", "30 days.", "90 days.", "Let me ask Ann!", "For 30 days."
+    ).shares
     assert found == {"right": 0.5, "wrong": 0.25, "refused": 0.25, "agree": 0.5}
 
 

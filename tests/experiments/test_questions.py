@@ -15,7 +15,10 @@ from preftune.errors import UserError
 from preftune.experiments.know.questions import questions_command
 
 SHOP = "# Returns\nYou can return boots within 30 days.\n\n# Islands\nParcels to islands cost 4 euros.\n"
-WRITES = {"30 days": ['"How long can I return boots?"\nHm.', "Boots."], "4 euros": ["What do islands cost?", "Who sings?"]}
+WRITES = {
+    "30 days": ['"How long can I return boots?"\nHm.', "Boots."],
+    "4 euros": ["What do islands cost?", "Who sings?"],
+}
 SAYS = {"How long can I return boots?": "Within 30 days.", "What do islands cost?": "9 euros.", "Who sings?": "4 euros"}
 
 

@@ -21,8 +21,26 @@ from preftune.errors import UserError
 from preftune.evaluation.reports import page as page_module
 from preftune.evaluation.reports.contents import Metric, Quickstart, Scores
 from preftune.evaluation.reports.page import write
-from preftune.experiments.quickstart import BUNDLED, CHINESE_DATA, CHINESE_MODEL, DATA, QuickstartConfig, in_language, plan, results
-from preftune.experiments.quickstart.answers import FRIENDLY, RIGHT, Generated, faults, fits, generate, is_stiff, nearer_to_preferred
+from preftune.experiments.quickstart import (
+    BUNDLED,
+    CHINESE_DATA,
+    CHINESE_MODEL,
+    DATA,
+    QuickstartConfig,
+    in_language,
+    plan,
+    results,
+)
+from preftune.experiments.quickstart.answers import (
+    FRIENDLY,
+    RIGHT,
+    Generated,
+    faults,
+    fits,
+    generate,
+    is_stiff,
+    nearer_to_preferred,
+)
 from preftune.experiments.quickstart.results import (
     HeldOut,
     Measured,
@@ -87,7 +105,10 @@ def test_only_what_starts_from_the_given_model_needs_another_template():
 def test_the_preferred_answer_may_stand_anywhere():
     record = tiny.record(5, (4, 4, 4))
     held_out = HeldOut(
-        [replace(record, preference=np.array(wins)) for wins in ([[0, 0, 1], [1, 0, 1], [0, 0, 0]], [[0, 0, 0], [1, 0, 0], [1, 1, 0]])],
+        [
+            replace(record, preference=np.array(wins))
+            for wins in ([[0, 0, 1], [1, 0, 1], [0, 0, 0]], [[0, 0, 0], [1, 0, 0], [1, 1, 0]])
+        ],
         [],
         [],
         [],
@@ -117,7 +138,9 @@ def test_figures_follow_from_their_records(done):
     for key in ("share_base", "share_sft", "share_dpo", "by_preferences", "by_all"):
         assert measured[key]["value"] == pytest.approx(np.mean(list(measured[key]["values"].values())), abs=1e-5)
     for key, before in (("by_preferences", "share_sft"), ("by_all", "share_base")):
-        assert measured[key]["value"] == pytest.approx(measured["share_dpo"]["value"] - measured[before]["value"], abs=1e-5)
+        assert measured[key]["value"] == pytest.approx(
+            measured["share_dpo"]["value"] - measured[before]["value"], abs=1e-5
+        )
 
 
 @pytest.mark.long
@@ -150,7 +173,11 @@ def test_sft_leaves_out_the_prompts_of_the_reward_model_where_it_learns_what_is_
 def test_word_problems_are_taught_in_the_steps_that_were_measured():
     """benchmarks/NOTES.md has the results of 20 steps of SFT, 10 of DPO and 16 for the reward model, with 16 prompts each."""
     configs = [plan.config(stage, QuickstartConfig(data="sample:word_problem_pairs"), 320) for stage in STAGES]
-    assert [(one.max_steps, one.prompts_per_step, one.lr) for one in configs] == [(20, 16, 1e-3), (10, 16, 1e-4), (16, 16, 1e-3)]
+    assert [(one.max_steps, one.prompts_per_step, one.lr) for one in configs] == [
+        (20, 16, 1e-3),
+        (10, 16, 1e-4),
+        (16, 16, 1e-3),
+    ]
 
 
 @pytest.mark.long
@@ -183,7 +210,9 @@ def assert_translated(report):
     """The texts that the quickstart writes with figures in them are found again by their templates."""
     figures = [figure for section in report.sections for figure in section.metrics]
     texts = [report.headline, report.detail, report.meta.data]
-    texts += [text for part in (*report.sections, *figures, *report.stages) for name, text in part if name in WRITTEN and text]
+    texts += [
+        text for part in (*report.sections, *figures, *report.stages) for name, text in part if name in WRITTEN and text
+    ]
     with speaking("zh"):
         assert [text for text in texts if t(text) == text and text != "DPO"] == []
         assert all("{" not in t(text) for text in texts)
@@ -195,7 +224,9 @@ def test_own_pairs_without_right_answers_are_judged_by_the_reward_model(small, t
     quickstart(config, progress_console())
     report = json.loads((tmp_path / "evaluation.json").read_text())
     assert_translated(Quickstart.model_validate(report))
-    assert len(report["sections"]) == 3 and {figure["n"] for figure in report["sections"][1]["metrics"]} == {len(report["generations"])}
+    assert len(report["sections"]) == 3 and {figure["n"] for figure in report["sections"][1]["metrics"]} == {
+        len(report["generations"])
+    }
     assert re.search("like the (preferred|rejected) answer</span>", (tmp_path / "report.html").read_text())
 
 
@@ -213,7 +244,9 @@ def test_own_pairs_without_right_answers_are_judged_by_the_reward_model(small, t
         ({"data": CHINESE_DATA, "model": BUNDLED}, "zh", CHINESE_DATA, BUNDLED),
     ],
 )
-def test_what_is_left_out_speaks_the_language_of_the_terminal(given: dict[str, str], language: str, data: str, model: str) -> None:
+def test_what_is_left_out_speaks_the_language_of_the_terminal(
+    given: dict[str, str], language: str, data: str, model: str
+) -> None:
     config = in_language(QuickstartConfig(**given), language)
     assert (config.data.path, config.model) == ((data,), model)
 
@@ -226,7 +259,9 @@ def test_a_chinese_quickstart_is_chinese_throughout(small, tmp_path, monkeypatch
     assert_translated(Quickstart.model_validate_json((tmp_path / "out/evaluation.json").read_text()))
     for text in (told, page):
         assert "友好" in text and f"preftune quickstart data=你的数据.xlsx model={small} output=runs/mine" in text
-    assert not {"before training", "The model", "No clear", "It got"} & {*re.findall("before training|The model|No clear|It got", page)}
+    assert not {"before training", "The model", "No clear", "It got"} & {
+        *re.findall("before training|The model|No clear|It got", page)
+    }
     assert "敬请, 烦请, 深表, 予以, 特此" in page and "be advised" not in page
     assert "<u>敬请</u>知悉" in str(page_module._underlined("对此敬请知悉", ["敬请"]))
 
@@ -259,7 +294,9 @@ def test_pairs_of_other_formats_keep_their_right_answer(tmp_path):
 def test_results_of_the_first_release_still_make_a_page(tmp_path):
     """They have two answers to a prompt, and no words for them."""
     answers = {"prompt": "1 + 1?", "before": "3", "after": "2", "scores": {"before": 0, "after": 1}}
-    (tmp_path / "evaluation.json").write_text(json.dumps(fake.evaluation() | {"checked": True, "generations": [answers] * 2}))
+    (tmp_path / "evaluation.json").write_text(
+        json.dumps(fake.evaluation() | {"checked": True, "generations": [answers] * 2})
+    )
     page = write(tmp_path).read_text()
     assert page.count(">wrong<") == page.count(">right<") == 2 and "After training" in page and "After SFT" not in page
 
@@ -267,7 +304,9 @@ def test_results_of_the_first_release_still_make_a_page(tmp_path):
 def test_an_unknown_setting_is_answered_with_the_known_ones(capsys):
     assert run(["quickstart", "threads=1"]) == 2
     assert (
-        capsys.readouterr().err.strip().endswith("unknown key `threads`. The keys are data, model, output, seed, epochs, sft, precision.")
+        capsys.readouterr()
+        .err.strip()
+        .endswith("unknown key `threads`. The keys are data, model, output, seed, epochs, sft, precision.")
     )
 
 
@@ -298,19 +337,32 @@ def test_a_folder_with_other_data_is_refused_and_kept(tmp_path):
 
 def test_the_user_reads_which_columns_are_used_and_how_the_rows_are_divided(tmp_path, monkeypatch):
     monkeypatch.setattr(plan, "HELD_OUT", 160)
-    rows = [{"Customer question": f"Question {n}?", "Good reply": f"Yes {n}", "Bad reply": f"Kindly {n}", "Nr": n} for n in range(100)]
+    rows = [
+        {"Customer question": f"Question {n}?", "Good reply": f"Yes {n}", "Bad reply": f"Kindly {n}", "Nr": n}
+        for n in range(100)
+    ]
     (tmp_path / "mine.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     columns, parts, why = plan.divide(QuickstartConfig(data=str(tmp_path / "mine.jsonl")), tmp_path / "data")
     assert "prompt <- Customer question, chosen <- Good reply, rejected <- Bad reply; not used: Nr" in columns
-    assert parts == "100 prompts: 35 for the language model, 35 for the reward model, and 30 for the test." and "has not seen" in why
+    assert (
+        parts == "100 prompts: 35 for the language model, 35 for the reward model, and 30 for the test."
+        and "has not seen" in why
+    )
 
 
 def test_an_answer_counts_as_friendly_only_if_it_is_whole_and_its_own():
     answer = lambda text, ids, finished=True: Generated((1,), tuple(ids), text, finished)
     own = [answer(f"Sure, number {n}!", range(n, n + 9)) for n in range(20)]
-    bad = [answer("Kindly wait.", range(50, 59)), answer("Sure, and", range(60, 69), finished=False), answer("No, no, no", [7] * 9)]
+    bad = [
+        answer("Kindly wait.", range(50, 59)),
+        answer("Sure, and", range(60, 69), finished=False),
+        answer("No, no, no", [7] * 9),
+    ]
     copies = [answer("Yes, please.", [4, 5, 6])] * 7
-    assert FRIENDLY.marks([*own, *bad, *copies], []) == ["friendly"] * 20 + ["stiff", "does not end", "repeated"] + ["repeated"] * 7
+    assert (
+        FRIENDLY.marks([*own, *bad, *copies], [])
+        == ["friendly"] * 20 + ["stiff", "does not end", "repeated"] + ["repeated"] * 7
+    )
 
 
 @pytest.mark.long
@@ -318,7 +370,9 @@ def test_bundled_answers_are_right_where_preferred_and_wrong_where_rejected():
     records = formats.read("sample:word_problem_pairs").examples
     assert len(records) == 800
     for record in records:
-        assert [is_right(response.text, record.reference_answer) for response in record.responses] == [True, False], record.where
+        assert [is_right(response.text, record.reference_answer) for response in record.responses] == [True, False], (
+            record.where
+        )
 
 
 @pytest.mark.parametrize(("sample", "count"), [(DATA, 156), (CHINESE_DATA, 106)])
@@ -336,12 +390,20 @@ def test_length_says_nothing_about_the_tone_of_bundled_answers(sample: str) -> N
     assert sum(friendly > stiff for friendly, stiff in pairs) == len(pairs) / 2
 
 
-@pytest.mark.parametrize(("low", "high", "claim"), [(0.4, 0.6, ""), (-0.1, 0.2, "No clear change: "), (-0.3, -0.1, "It got worse: ")])
+@pytest.mark.parametrize(
+    ("low", "high", "claim"), [(0.4, 0.6, ""), (-0.1, 0.2, "No clear change: "), (-0.3, -0.1, "It got worse: ")]
+)
 def test_the_headline_claims_no_more_than_the_interval(low, high, claim):
-    shares, gain = [Metric(name="", value=value) for value in (0.34, 0.71)], Metric(name="", value=0.37, low=low, high=high, n=150)
+    shares, gain = (
+        [Metric(name="", value=value) for value in (0.34, 0.71)],
+        Metric(name="", value=0.37, low=low, high=high, n=150),
+    )
     right, tone = about_right_answers(*shares, gain), about_tone(*shares, gain)
     assert right.sentence.lower() == f"{claim}it answers 71% of new questions right, before 34%.".lower()
-    assert tone.sentence == f"{claim or 'It learned the tone from preferences: '}71% of its answers are friendly, before 34%."
+    assert (
+        tone.sentence
+        == f"{claim or 'It learned the tone from preferences: '}71% of its answers are friendly, before 34%."
+    )
     assert "+37 percentage points" in right.detail and "+37 percentage points" in tone.detail
 
 
@@ -359,8 +421,18 @@ WORSE = "10 of 36 make little sense."
         ((0.3, 0.7), 0.9, 26, f"97% of its answers are like the preferred ones, before 44%, but {WORSE}"),
         ((-0.1, 0.2), 0.9, 36, "97% of its answers are like the preferred ones, but this may be about length alone."),
         ((-0.1, 0.2), 0.9, 36, "97% of its answers are like the preferred ones, and 44% were so before."),
-        ((-0.4, -0.1), 0.9, 26, f"It got worse: 97% of its answers are like the preferred ones, before 44%, but {WORSE}"),
-        ((0.3, 0.7), 0.9, 4, "97% of its answers are like the preferred ones, before 44%, but 32 of 36 make little sense, as in the data."),
+        (
+            (-0.4, -0.1),
+            0.9,
+            26,
+            f"It got worse: 97% of its answers are like the preferred ones, before 44%, but {WORSE}",
+        ),
+        (
+            (0.3, 0.7),
+            0.9,
+            4,
+            "97% of its answers are like the preferred ones, before 44%, but 32 of 36 make little sense, as in the data.",
+        ),
         ((0.3, 0.7), 0.9, 4, "Most of its answers are no use: 32 of 36 make little sense."),
         (
             (0.3, 0.7),
@@ -373,7 +445,10 @@ WORSE = "10 of 36 make little sense."
 def test_a_change_of_tone_and_answers_without_sense_are_two_findings(
     change: tuple[float, float], judge: float, sound: int, sentence: str
 ) -> None:
-    share, in_data = proportion_ci(sound, 36), (0.2, 0.1, 0.4) if sentence.endswith("as in the data.") else (0.92, 0.78, 0.98)
+    share, in_data = (
+        proportion_ci(sound, 36),
+        (0.2, 0.1, 0.4) if sentence.endswith("as in the data.") else (0.92, 0.78, 0.98),
+    )
     shares = figure(0.44), figure(0.97, 0.86, 1), figure(0.53, *change)
     found = about_likeness(
         *shares,
@@ -426,7 +501,14 @@ def test_an_answer_is_whole_its_own_and_fits_its_question_or_has_a_fault() -> No
         answer(range(40, 49), False),
         answer(range(50, 59)),
     ]
-    assert faults(written, np.arange(6) < 5) == ["", "repeated", "repeated", "repeated", "does not end", "fits others, too"]
+    assert faults(written, np.arange(6) < 5) == [
+        "",
+        "repeated",
+        "repeated",
+        "repeated",
+        "does not end",
+        "fits others, too",
+    ]
 
 
 def test_an_answer_fits_its_question_if_another_model_finds_it_likelier_there_than_after_the_next() -> None:
@@ -489,7 +571,12 @@ def test_generation_is_greedy_stops_at_the_end_of_a_turn_and_ignores_batch_mates
 
 
 def test_an_answer_is_like_the_preferred_one_if_its_score_is_nearer_to_that():
-    assert nearer_to_preferred([2.0, 0.4, 9.0, -3.0], [3.0, 1.0, -1.0, 2.0], [0.0, 0.0, 2.0, 1.0]).tolist() == [True, False, False, False]
+    assert nearer_to_preferred([2.0, 0.4, 9.0, -3.0], [3.0, 1.0, -1.0, 2.0], [0.0, 0.0, 2.0, 1.0]).tolist() == [
+        True,
+        False,
+        False,
+        False,
+    ]
 
 
 @pytest.mark.parametrize("liking", [-4.0, 0.0, 4.0])

@@ -27,8 +27,19 @@ from preftune.experiments.export.write import write_gguf
 from preftune.models.load import load_tokenizer, locate
 from tests import tiny
 
-LLAMA3 = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 32}
-LONG = {"rope_type": "longrope", "partial_rotary_factor": 0.5, "long_factor": [4.0] * 4, "short_factor": [1.0, 1.1, 1.2, 1.3]}
+LLAMA3 = {
+    "rope_type": "llama3",
+    "factor": 8.0,
+    "low_freq_factor": 1.0,
+    "high_freq_factor": 4.0,
+    "original_max_position_embeddings": 32,
+}
+LONG = {
+    "rope_type": "longrope",
+    "partial_rotary_factor": 0.5,
+    "long_factor": [4.0] * 4,
+    "short_factor": [1.0, 1.1, 1.2, 1.3],
+}
 YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 64}
 GEMMA = {"query_pre_attn_scalar": 16, "sliding_window": 6}
 MODELS: dict[str, tuple[str, dict[str, Any]]] = {
@@ -46,7 +57,10 @@ MODELS: dict[str, tuple[str, dict[str, Any]]] = {
     "phi3": ("phi3", {}),
     "phi3, long": (
         "phi3",
-        {"max_position_embeddings": 512, "rope_parameters": {"rope_theta": 10000.0, **LONG, "original_max_position_embeddings": 256}},
+        {
+            "max_position_embeddings": 512,
+            "rope_parameters": {"rope_theta": 10000.0, **LONG, "original_max_position_embeddings": 256},
+        },
     ),
 }
 
@@ -81,8 +95,13 @@ def test_transformers_reads_the_same_weights_from_the_file(name: str, tmp_path: 
 def test_transformers_reads_the_same_tokenizer_from_the_file(tmp_path: Path) -> None:
     save(tmp_path / "m")
     write(tmp_path / "m")
-    back, own = AutoTokenizer.from_pretrained(tmp_path, gguf_file="m.gguf"), AutoTokenizer.from_pretrained(tmp_path / "m")
-    text = own.apply_chat_template([{"role": "user", "content": "The 12 ants\n\nin thé tin."}], tokenize=False, add_generation_prompt=True)
+    back, own = (
+        AutoTokenizer.from_pretrained(tmp_path, gguf_file="m.gguf"),
+        AutoTokenizer.from_pretrained(tmp_path / "m"),
+    )
+    text = own.apply_chat_template(
+        [{"role": "user", "content": "The 12 ants\n\nin thé tin."}], tokenize=False, add_generation_prompt=True
+    )
     assert back(text).input_ids == own(text).input_ids and back.chat_template == own.chat_template
     assert (back.eos_token_id, back.bos_token_id) == (own.eos_token_id, own.bos_token_id)
 
@@ -93,7 +112,9 @@ def test_rotary_frequencies_in_the_files_of_old_models_are_left_out(tmp_path: Pa
     save(tmp_path / "m")
     file = tmp_path / "m" / "model.safetensors"
     names = [tensor.name for tensor in gguf.GGUFReader(write(tmp_path / "m")).tensors]
-    save_file({**load_file(file), "model.layers.0.self_attn.rotary_emb.inv_freq": torch.ones(8)}, file, {"format": "pt"})
+    save_file(
+        {**load_file(file), "model.layers.0.self_attn.rotary_emb.inv_freq": torch.ones(8)}, file, {"format": "pt"}
+    )
     assert [tensor.name for tensor in gguf.GGUFReader(write(tmp_path / "m")).tensors] == names
 
 
@@ -106,7 +127,9 @@ def test_the_length_before_it_was_stretched_is_in_the_file(tmp_path: Path) -> No
     assert field.contents() == 128
 
 
-@pytest.mark.parametrize(("kind", "largest"), [("f16", 1e-3), ("bf16", 1e-2), ("q8_0", 1e-2), ("q5_1", 0.05), ("q4_0", 0.15)])
+@pytest.mark.parametrize(
+    ("kind", "largest"), [("f16", 1e-3), ("bf16", 1e-2), ("q8_0", 1e-2), ("q5_1", 0.05), ("q4_0", 0.15)]
+)
 def test_smaller_types_keep_the_weights_nearly(kind: str, largest: float, tmp_path: Path) -> None:
     own = save(tmp_path / "m").state_dict()
     write(tmp_path / "m", kind)
@@ -124,7 +147,11 @@ def test_smaller_types_keep_the_weights_nearly(kind: str, largest: float, tmp_pa
         ("gemma2", {"query_pre_attn_scalar": 24}, "scaled by 24"),
         ("gemma2", {**GEMMA, "attn_logit_softcapping": None}, "none capped"),
         ("qwen3", {"attention_bias": True}, "biases in its attention"),
-        ("qwen2", {"rope_parameters": {"rope_theta": 10000.0, **YARN, "attention_factor": 1.5}}, "their own attention_factor"),
+        (
+            "qwen2",
+            {"rope_parameters": {"rope_theta": 10000.0, **YARN, "attention_factor": 1.5}},
+            "their own attention_factor",
+        ),
         ("qwen2", {"rope_parameters": {"rope_theta": 10000.0, **LLAMA3}}, "positions of type llama3"),
     ],
 )
@@ -168,7 +195,9 @@ def test_the_modelfile_has_the_template_and_where_an_answer_ends() -> None:
 
 
 def test_a_template_that_does_more_than_frame_turns_is_left_to_ollama() -> None:
-    chat = ChatTokenizer(tiny.tokenizer(template=tiny.TEMPLATE.replace("m['content']", "m['content'] ~ messages | length")))
+    chat = ChatTokenizer(
+        tiny.tokenizer(template=tiny.TEMPLATE.replace("m['content']", "m['content'] ~ messages | length"))
+    )
     assert find_frames(chat) is None and "TEMPLATE" not in modelfile(chat, "m.gguf")
 
 
@@ -186,15 +215,23 @@ def test_go_writes_the_template_as_jinja_does(opening: str, tmp_path: Path) -> N
     frames = find_frames(chat)
     assert isinstance(frames, Frames)
     chat.join_system()
-    turns = [{"Role": "system", "Content": "S"}, {"Role": "user", "Content": "Hi {{ }}"}, {"Role": "assistant", "Content": "A"}]
+    turns = [
+        {"Role": "system", "Content": "S"},
+        {"Role": "user", "Content": "Hi {{ }}"},
+        {"Role": "assistant", "Content": "A"},
+    ]
     turns += [{"Role": "user", "Content": "B"}]
-    (tmp_path / "data.json").write_text(json.dumps({"template": in_go(frames), "talks": [turns, turns[1:], turns[1:2]]}))
+    (tmp_path / "data.json").write_text(
+        json.dumps({"template": in_go(frames), "talks": [turns, turns[1:], turns[1:2]]})
+    )
     (tmp_path / "main.go").write_text(GO)
     done = subprocess.run(["go", "run", "main.go"], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     expected = [
         chat.tokenizer.apply_chat_template(
-            [{"role": turn["Role"], "content": turn["Content"]} for turn in talk], tokenize=False, add_generation_prompt=True
+            [{"role": turn["Role"], "content": turn["Content"]} for turn in talk],
+            tokenize=False,
+            add_generation_prompt=True,
         )
         for talk in (turns, turns[1:], turns[1:2])
     ]
@@ -291,14 +328,28 @@ def sentencepiece(kind: str) -> Any:
     words = ["▁the", "▁th", "▁t", "th", "the", "he", "in", "▁in", "▁ca", "ca", "cat", "at", "▁cat", "▁▁"]
     letters = [f"<0x{n:02X}>" for n in range(256)] + list("▁abcdefghint.")
     vocab = {text: n for n, text in enumerate(["<unk>", "<s>", "</s>", *letters, *words])}
-    merges = [(word[:cut], word[cut:]) for word in words for cut in range(1, len(word)) if word[:cut] in vocab and word[cut:] in vocab]
+    merges = [
+        (word[:cut], word[cut:])
+        for word in words
+        for cut in range(1, len(word))
+        if word[:cut] in vocab and word[cut:] in vocab
+    ]
     if kind == "gemma":
-        made = GemmaTokenizer(vocab=vocab, merges=merges, bos_token="<s>", eos_token="</s>", pad_token="<unk>", mask_token="<unk>")
+        made = GemmaTokenizer(
+            vocab=vocab, merges=merges, bos_token="<s>", eos_token="</s>", pad_token="<unk>", mask_token="<unk>"
+        )
         made.add_tokens([AddedToken("▁▁", normalized=True)])
     else:
         made = LlamaTokenizer(vocab=vocab, merges=merges)
-    control = {"<|endoftext|>": False, "<|user|>": kind == "phi3", "<|assistant|>": kind == "phi3", "<|end|>": kind == "phi3"}
-    made.add_tokens([AddedToken(text, rstrip=strips, normalized=False) for text, strips in control.items()], special_tokens=True)
+    control = {
+        "<|endoftext|>": False,
+        "<|user|>": kind == "phi3",
+        "<|assistant|>": kind == "phi3",
+        "<|end|>": kind == "phi3",
+    }
+    made.add_tokens(
+        [AddedToken(text, rstrip=strips, normalized=False) for text, strips in control.items()], special_tokens=True
+    )
     made.chat_template = (
         "{{ bos_token }}{% for m in messages %}{{ '<|' + m['role'] + '|>\n' + m['content'] + '<|end|>\n' }}{% endfor %}"
         "{% if add_generation_prompt %}{{ '<|assistant|>\n' }}{% endif %}"
@@ -312,9 +363,16 @@ def test_llama_cpp_reads_chats_with_a_sentencepiece_tokenizer_as_in_training(kin
     tokenizer.save_pretrained(tmp_path / "m")
     texts = ["the cat in the hat", "thecat ate nine.", "é tin", *(["a  cat"] if kind == "gemma" else [])]
     spaces, letter = tokenizer.convert_tokens_to_ids(["▁▁", "t"])
-    told = {"max_tokens": 1, "logprobs": True, "top_logprobs": 5, "logit_bias": [[letter, 1000]]}  # it names no tokens that are no text
+    told = {
+        "max_tokens": 1,
+        "logprobs": True,
+        "top_logprobs": 5,
+        "logit_bias": [[letter, 1000]],
+    }  # it names no tokens that are no text
     asked = [{**told, "messages": [{"role": "user", "content": text}]} for text in texts]
-    *answers, forced = ask_llama_cpp(write(tmp_path / "m"), *asked, {"prompt": "a", "n_predict": 1, "logit_bias": [[spaces, 1000]]})
+    *answers, forced = ask_llama_cpp(
+        write(tmp_path / "m"), *asked, {"prompt": "a", "n_predict": 1, "logit_bias": [[spaces, 1000]]}
+    )
     chat = load_tokenizer(locate(str(tmp_path / "m")))
     for text, answer in zip(texts, answers, strict=True):
         require_same_next_token(answer, model, chat.encode_prompt([Message("user", text)]))

@@ -49,7 +49,9 @@ def quick_databases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 def _postgres_programs() -> Path | None:
     """The folder with `initdb`, in the path or where Debian puts it."""
-    found = [Path(name).parent for name in filter(None, [shutil.which("initdb")])] + sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+    found = [Path(name).parent for name in filter(None, [shutil.which("initdb")])] + sorted(
+        Path("/usr/lib/postgresql").glob("*/bin")
+    )
     return found[-1] if found else None
 
 
@@ -64,7 +66,9 @@ def run_postgres(*, durable: bool) -> Iterator[str]:
     if os.getuid() == 0:  # the server refuses to run as root
         shutil.chown(folder, "postgres")
         as_user = ["runuser", "-u", "postgres", "--"]
-    run = lambda program, *words: subprocess.run([*as_user, str(programs / program), *words], check=True, capture_output=True, cwd="/")
+    run = lambda program, *words: subprocess.run(
+        [*as_user, str(programs / program), *words], check=True, capture_output=True, cwd="/"
+    )
     data = str(folder / "data")
     run("initdb", "-D", data, "-A", "trust", "-U", "postgres", "--no-sync")
     options = f"-c listen_addresses='' -k {folder} -c max_connections=100" + " -c fsync=off" * (not durable)
@@ -79,10 +83,19 @@ def run_postgres(*, durable: bool) -> Iterator[str]:
 def people(engine: Engine, count: int) -> list[int]:
     """New annotators."""
     with engine.begin() as connection:
-        row = lambda n: {"name": f"person {n}", "role": "annotator", "created": 0.0, "language": "en", "disabled": False}
+        row = lambda n: {
+            "name": f"person {n}",
+            "role": "annotator",
+            "created": 0.0,
+            "language": "en",
+            "disabled": False,
+        }
         return [connection.execute(insert(persons).values(row(n))).inserted_primary_key[0] for n in range(count)]
 
 
 def pairs(count: int) -> list[Item]:
     """Questions with an answer of each of two models."""
-    return [Item(f"question {n}", [(f"answer {n} of one", "model-one"), (f"answer {n} of two", "model-two")]) for n in range(count)]
+    return [
+        Item(f"question {n}", [(f"answer {n} of one", "model-one"), (f"answer {n} of two", "model-two")])
+        for n in range(count)
+    ]

@@ -25,7 +25,9 @@ SECRET = b"any"
 def vote(engine: Engine, person: int, better: int) -> None:
     """Judge all that is there: the response of this number is better."""
     while (item := next_work(engine, person, secret_key(engine))) is not None:
-        judge(engine, person, item.assignment, {"choice": "ab"[item.shown.index(better)]}, f"{person}-{item.assignment}")
+        judge(
+            engine, person, item.assignment, {"choice": "ab"[item.shown.index(better)]}, f"{person}-{item.assignment}"
+        )
 
 
 def outcomes(engine: Engine, aggregate: Aggregate) -> list[float]:
@@ -48,7 +50,11 @@ def test_the_verdict_wins_where_annotators_disagree(tmp_path: Path) -> None:
     assert judge(engine, judge_one, item.assignment, {"choice": choice}, "verdict") == VERDICT
     assert outcomes(engine, "majority") == [1.0] and outcomes(engine, "adjudicated") == [0.0]
     found = report(engine)
-    assert found.judgements == 3 and found.disputes is not None and (found.disputes.decided, found.disputes.waiting) == (1, 0)
+    assert (
+        found.judgements == 3
+        and found.disputes is not None
+        and (found.disputes.decided, found.disputes.waiting) == (1, 0)
+    )
     assert undo(engine, judge_one)
     assert outcomes(engine, "adjudicated") == [1.0]
     again, _ = next_dispute(engine, judge_one, SECRET)

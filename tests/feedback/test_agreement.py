@@ -54,9 +54,13 @@ def test_krippendorff_alpha_of_two_raters() -> None:
 def test_three_annotators_of_real_data_agree_as_the_data_says(shared_data: Path) -> None:
     """PandaLM: Cohen's kappa of 0.85 to 0.87 between its annotators; all three agree on 87.5% of the items."""
     file = shared_data / "pandalm" / "testset.jsonl"
-    table = np.array([[row[f"annotator{n}"] for n in (1, 2, 3)] for row in map(json.loads, file.read_text().splitlines())])
+    table = np.array(
+        [[row[f"annotator{n}"] for n in (1, 2, 3)] for row in map(json.loads, file.read_text().splitlines())]
+    )
     kappas = [cohen_kappa(table[:, a], table[:, b]) for a, b in ((0, 1), (0, 2), (1, 2))]
     assert 0.845 < min(kappas) < max(kappas) < 0.875
     assert np.mean((table == table[:, :1]).all(1)) == pytest.approx(0.875, abs=1e-3)
     assert min(kappas) < krippendorff_alpha(table) < max(kappas)
-    assert raw_agreement(table) == pytest.approx(np.mean([np.mean(table[:, a] == table[:, b]) for a, b in ((0, 1), (0, 2), (1, 2))]))
+    assert raw_agreement(table) == pytest.approx(
+        np.mean([np.mean(table[:, a] == table[:, b]) for a, b in ((0, 1), (0, 2), (1, 2))])
+    )

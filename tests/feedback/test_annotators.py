@@ -27,7 +27,9 @@ def test_few_ratings_move_the_mean_little() -> None:
     assert scale.known["A"].offset == pytest.approx(0.70625)
     assert scale.known["A"].spread ** 2 == pytest.approx((3 * 0.02 / 3 + 5 * (0.02 / 3 + 0.0225)) / 8)
     for stranger in ("C", None):
-        assert scale(0.65, stranger) == pytest.approx(0) and scale(0.65 + (0.02 / 3 + 0.0225) ** 0.5, stranger) == pytest.approx(1)
+        assert scale(0.65, stranger) == pytest.approx(0) and scale(
+            0.65 + (0.02 / 3 + 0.0225) ** 0.5, stranger
+        ) == pytest.approx(1)
     one = zscore([*BOTH, AnnotatorRating("C", "x", 0.9)])
     assert 0 < one(0.9, "C") < 3, "a single rating is neither 0 nor without bound"
 
@@ -50,7 +52,9 @@ def test_two_way_by_hand() -> None:
 
 def test_two_way_does_not_take_quality_for_leniency() -> None:
     """A scored what is good, B what is bad, and both one item, alike: neither is lenient. A z-score says they are."""
-    said = [AnnotatorRating("A", i, 9.0 + i) for i in range(3)] + [AnnotatorRating("B", 10 + i, 1.0 + i) for i in range(3)]
+    said = [AnnotatorRating("A", i, 9.0 + i) for i in range(3)] + [
+        AnnotatorRating("B", 10 + i, 1.0 + i) for i in range(3)
+    ]
     said += [AnnotatorRating("A", "both", 5.0), AnnotatorRating("B", "both", 5.0)]
     assert leniency(said) == pytest.approx({"A": 0, "B": 0}, abs=1e-9)
     assert abs(zscore(said, 0)(5.0, "A") - zscore(said, 0)(5.0, "B")) > 1
@@ -77,7 +81,11 @@ def test_two_way_is_the_plain_least_squares_solution(said: list[tuple[int, int, 
 def test_annotators_whom_nothing_joins_are_left_as_they_are() -> None:
     said = [*BOTH, AnnotatorRating("C", "w", 4.0), AnnotatorRating(None, "x", 9.0)]
     assert leniency(said) == pytest.approx({"A": 0.15, "B": -0.15, "C": 0})
-    assert additive(said)(4.0, "C") == pytest.approx(4) and additive(said)(4.0, "never seen") == 4 and additive([])(1.5, None) == 1.5
+    assert (
+        additive(said)(4.0, "C") == pytest.approx(4)
+        and additive(said)(4.0, "never seen") == 4
+        and additive([])(1.5, None) == 1.5
+    )
     assert shared_items(said) == 3 and shared_items(said[:3]) == 0
 
 
@@ -91,7 +99,9 @@ def test_records_are_calibrated_attribute_by_attribute() -> None:
     change = calibrator(seen, additive)
     first, second = change(seen[0]).responses
     assert first.score == pytest.approx({"helpful": 2.0, "honest": 1.0}) and second.score is None
-    assert change(record("B", {"helpful": 1.0, "new": 7.0})).responses[0].score == pytest.approx({"helpful": 2.0, "new": 7.0})
+    assert change(record("B", {"helpful": 1.0, "new": 7.0})).responses[0].score == pytest.approx(
+        {"helpful": 2.0, "new": 7.0}
+    )
     assert change(record("B", 0.25)).responses[0].score == 0.25
 
 
@@ -100,4 +110,7 @@ def test_what_is_not_among_the_fitted_records_changes_nothing() -> None:
     held = record("B", 100.0, -100.0, prompt="held out")
     alone = calibrator(train, zscore)(held)
     assert alone.responses[0].score == pytest.approx(zscore(ratings_of(train)[None])(100.0, "B"))
-    assert calibrator(train, zscore)(train[0]).responses[0].score != calibrator([*train, held], zscore)(train[0]).responses[0].score
+    assert (
+        calibrator(train, zscore)(train[0]).responses[0].score
+        != calibrator([*train, held], zscore)(train[0]).responses[0].score
+    )

@@ -34,7 +34,10 @@ class Paper:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("engine", "seed"), [("sqlite", 0), ("sqlite", 1), ("sqlite", 2), ("postgresql", 0)], indirect=["engine"], ids=lambda value: f"{value}"
+    ("engine", "seed"),
+    [("sqlite", 0), ("sqlite", 1), ("sqlite", 2), ("postgresql", 0)],
+    indirect=["engine"],
+    ids=lambda value: f"{value}",
 )
 def test_what_counts_after_two_hundred_steps(engine: Engine, seed: int) -> None:
     chance = random.Random(seed)
@@ -46,7 +49,11 @@ def test_what_counts_after_two_hundred_steps(engine: Engine, seed: int) -> None:
     removed: set[int] = set()
     steps = ["judge"] * 8 + ["change", "skip", "undo", "undo", "withdraw", "delete", "ask more", "overlap"]
     for number in range(200):
-        step, (person, paper), item = chance.choice(steps), chance.choice(list(papers.items())), chance.choice(all_items)
+        step, (person, paper), item = (
+            chance.choice(steps),
+            chance.choice(list(papers.items())),
+            chance.choice(all_items),
+        )
         if step == "withdraw":
             paper.disabled = not paper.disabled
             set_disabled(engine, person, paper.disabled, None)
@@ -85,9 +92,15 @@ def test_what_counts_after_two_hundred_steps(engine: Engine, seed: int) -> None:
             paper.done.append((item, better))
 
     with engine.connect() as connection:
-        late = set(connection.execute(select(assignments.c.person, assignments.c.item).where(assignments.c.state == "late")).all())
+        late = set(
+            connection.execute(
+                select(assignments.c.person, assignments.c.item).where(assignments.c.state == "late")
+            ).all()
+        )
         places = dict(connection.execute(select(items.c.id, items.c.done)).all())
-        done = select(assignments.c.item, func.count()).where(assignments.c.state == "done").group_by(assignments.c.item)
+        done = (
+            select(assignments.c.item, func.count()).where(assignments.c.state == "done").group_by(assignments.c.item)
+        )
         assert Counter(places) == Counter(dict(connection.execute(done).all()))
     expected = {
         (f"person {number}", item): better

@@ -13,9 +13,16 @@ from preftune.feedback.commands import app
 
 @pytest.mark.parametrize(
     ("names", "terminal", "opens"),
-    [(["DISPLAY"], True, True), (["DISPLAY"], False, False), (["DISPLAY", "SSH_CONNECTION"], True, False), ([], True, False)],
+    [
+        (["DISPLAY"], True, True),
+        (["DISPLAY"], False, False),
+        (["DISPLAY", "SSH_CONNECTION"], True, False),
+        ([], True, False),
+    ],
 )
-def test_a_browser_opens_only_on_a_screen(names: list[str], terminal: bool, opens: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_browser_opens_only_on_a_screen(
+    names: list[str], terminal: bool, opens: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("DISPLAY", "WAYLAND_DISPLAY", "SSH_CONNECTION"):
         monkeypatch.delenv(name, raising=False)
     for name in names:

@@ -18,7 +18,17 @@ import pytest
 from preftune.cli.main import run
 from preftune.errors import UserError
 from preftune.feedback.jobs import background
-from preftune.feedback.jobs.background import CRASHED, JOB_FILE, KILLED, BackgroundJob, JobProgress, go_on, job, start, stop
+from preftune.feedback.jobs.background import (
+    CRASHED,
+    JOB_FILE,
+    KILLED,
+    BackgroundJob,
+    JobProgress,
+    go_on,
+    job,
+    start,
+    stop,
+)
 from tests.feedback.app.test_runs import make_run
 from tests.waiting import wait
 
@@ -126,7 +136,9 @@ def test_stop_is_ctrl_c_and_going_on_skips_what_is_finished(tmp_path: Path) -> N
 def test_a_job_has_ended_only_when_it_can_be_started_again(tmp_path: Path) -> None:
     start(tmp_path / "a", "Ended", [QUICK])
     wait(lambda: job(tmp_path / "a").state == "finished")
-    with open(tmp_path / "a" / "job.lock") as lock:  # as Python holds it for a moment after its last line, on a busy machine longer
+    with open(
+        tmp_path / "a" / "job.lock"
+    ) as lock:  # as Python holds it for a moment after its last line, on a busy machine longer
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert job(tmp_path / "a").active
     assert job(tmp_path / "a").state == "finished"
@@ -157,7 +169,9 @@ def test_a_job_survives_the_program_that_started_it_and_knows_its_keys(tmp_path:
     code = "import sys, pathlib, time; from preftune.feedback.jobs.background import start\n"
     code += "start(pathlib.Path(sys.argv[1]), 'Survives', [('config', 'sft', sys.argv[2])]); print('started', flush=True); time.sleep(300)"
     arguments = [sys.executable, "-c", code, str(tmp_path / "a"), str(file)]
-    with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True, env={**os.environ, "SOME_API_KEY": "sesame"}) as server:
+    with subprocess.Popen(
+        arguments, stdout=subprocess.PIPE, text=True, env={**os.environ, "SOME_API_KEY": "sesame"}
+    ) as server:
         assert server.stdout is not None and server.stdout.readline() == "started\n"
         server.kill()
     end = until_it_reads(file)
@@ -213,14 +227,18 @@ def test_what_comes_after_the_last_step_is_no_step(
 ) -> None:
     told = [dict(zip(("what", "done", "total", "left"), line, strict=True)) for line in lines]
     (tmp_path / "job.told").write_text("".join(f"{json.dumps(facts)}\n" for facts in told))
-    job = BackgroundJob(title="m", commands=(), directory="", created=0.0, state="running", folder=tmp_path, stopping=False)
+    job = BackgroundJob(
+        title="m", commands=(), directory="", created=0.0, state="running", folder=tmp_path, stopping=False
+    )
     assert job.progress == progress
 
 
 # ---- `preftune runs`: what the terminal and the web app have started, in one list
 
 
-def test_runs_are_listed_stopped_and_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_runs_are_listed_stopped_and_continued(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setenv("PREFTUNE_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("COLUMNS", "200")
     runs = tmp_path / "runs"

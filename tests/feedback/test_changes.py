@@ -42,7 +42,9 @@ def said(engine: Engine) -> dict[int, str]:
     """What counts, by assignment, in the words of the page."""
     newest = {one.id: one for one in counted(engine)[0]}
     with engine.connect() as connection:
-        rows = connection.execute(select(judgements.c.id, judgements.c.assignment).where(judgements.c.id.in_(newest))).all()
+        rows = connection.execute(
+            select(judgements.c.id, judgements.c.assignment).where(judgements.c.id.in_(newest))
+        ).all()
     choice = lambda one: "ab"[one.shown.index(one.value["winner"])] if one.value["winner"] is not None else "tie"
     return {row.assignment: choice(newest[row.id]) for row in rows}
 
@@ -120,7 +122,10 @@ def test_undo_takes_back_the_last_thing_done(engine: Engine) -> None:
         undone = undo(engine, person)
         assert undone is not None and (undone.assignment, undone.state) == (one, "done")
         assert said(engine) == {one: earlier, two: "a", three: "a"}
-        assert open_again(engine, person, one).value["winner"] == open_again(engine, person, one).shown["ab".index(earlier)]
+        assert (
+            open_again(engine, person, one).value["winner"]
+            == open_again(engine, person, one).shown["ab".index(earlier)]
+        )
     assert undo(engine, person) and said(engine) == {one: "a", two: "a"}
     judge(engine, person, three, {"choice": "b"}, "anew")
     assert undo(engine, person) and undo(engine, person) and said(engine) == {one: "a"}
@@ -161,7 +166,11 @@ def test_sides_stay_where_they_were_when_a_reservation_ends(engine: Engine) -> N
     old = next_work(engine, person, SECRET, now=0.0)
     for hours in range(1, 4):
         again = next_work(engine, person, SECRET, now=hours * 3600.0)
-        assert again is not None and (again.assignment, again.shown, again.texts) == (old.assignment, old.shown, old.texts)
+        assert again is not None and (again.assignment, again.shown, again.texts) == (
+            old.assignment,
+            old.shown,
+            old.texts,
+        )
 
 
 def test_a_second_choice_on_the_same_page_is_not_lost(engine: Engine) -> None:
@@ -195,7 +204,11 @@ def test_judgements_keep_the_guideline_that_was_on_the_page(engine: Engine) -> N
     judge(engine, person, item.assignment, {"choice": "a", "guideline": str(item.version)}, "first")
     judge(engine, person, item.assignment, {"choice": "b"}, "second")
     with engine.connect() as connection:
-        query = select(guidelines.c.text).join(judgements, judgements.c.guideline == guidelines.c.id).order_by(judgements.c.id)
+        query = (
+            select(guidelines.c.text)
+            .join(judgements, judgements.c.guideline == guidelines.c.id)
+            .order_by(judgements.c.id)
+        )
         assert list(connection.scalars(query)) == ["old", "new"]
 
 
@@ -242,7 +255,9 @@ def test_settings_of_a_task_that_exists_are_changed_and_said(tmp_path: Path, add
     assert len(judge_all(engine, kim)) == 2 and next_work(engine, lee, SECRET) is None
 
     code, printed = add("--overlap", "3", "--guideline", str(guideline))
-    assert code == 0 and "3 annotators judge each" in printed and "0 questions added" in printed and "guideline" in printed
+    assert (
+        code == 0 and "3 annotators judge each" in printed and "0 questions added" in printed and "guideline" in printed
+    )
     item = next_work(engine, lee, SECRET)
     assert item is not None and item.guideline == "Be fair.", "done by one of three"
     code, printed = add()
@@ -255,7 +270,9 @@ def test_settings_of_a_task_that_exists_are_changed_and_said(tmp_path: Path, add
         )
 
 
-def test_a_pair_is_judged_once_in_whatever_order_the_files_are_given(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_pair_is_judged_once_in_whatever_order_the_files_are_given(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     for name in ("one", "two"):
         (tmp_path / f"{name}.jsonl").write_text(
             f'{{"prompt": "q", "responses": [{{"text": "by {name}", "meta": {{"model": "{name}"}}}}]}}\n'
@@ -304,7 +321,13 @@ def test_what_a_task_asks_can_be_said_on_the_command_line(tmp_path: Path, add: A
     (kim,) = people(engine, 1)
     item = next_work(engine, kim, SECRET)
     assert item is not None and add("--task", "rate", "--scale", "6")[0] == 0, "nobody has judged yet"
-    judge(engine, kim, item.assignment, {f"{name}_{place}": "6" for name in rate[3].split(", ") for place in range(2)}, "key")
+    judge(
+        engine,
+        kim,
+        item.assignment,
+        {f"{name}_{place}": "6" for name in rate[3].split(", ") for place in range(2)},
+        "key",
+    )
     assert "labels" in add("--task", "rate", "--labels", "bad, good")[1]
     code, printed = add("--task", "rate", "--scale", "5")
     assert code == 2 and "scale cannot change" in printed

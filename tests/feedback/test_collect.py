@@ -40,7 +40,10 @@ def test_models_are_compared_from_their_sampled_files(tmp_path: Path, capsys: py
     capsys.readouterr()
     assert run(["feedback", "report", project, "--json"]) == 0
     ratings = json.loads(capsys.readouterr().out)["ladder"]["ratings"]
-    assert [(row["model"], row["judgements"]) for row in ratings] == [(str(tmp_path / "one"), 4), (str(tmp_path / "two"), 4)]
+    assert [(row["model"], row["judgements"]) for row in ratings] == [
+        (str(tmp_path / "one"), 4),
+        (str(tmp_path / "two"), 4),
+    ]
 
 
 def test_pairs_are_of_two_models_where_there_are_several() -> None:
@@ -52,7 +55,9 @@ def test_pairs_are_of_two_models_where_there_are_several() -> None:
     assert len(list(items_of(examples, "pair"))) == 2
 
 
-def test_equal_answers_are_no_choice_and_whoever_adds_them_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_equal_answers_are_no_choice_and_whoever_adds_them_is_told(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file, project = tmp_path / "pairs.jsonl", str(tmp_path / "project")
     rows = [{"prompt": f"{n}?", "responses": ["Yes.", answer]} for n, answer in enumerate(["Yes.", "No.", " Yes.\n"])]
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -72,6 +77,8 @@ def test_equal_answers_are_no_choice_and_whoever_adds_them_is_told(tmp_path: Pat
         ((1, 3, 3, 0), "rank", {"ranks": [3, 1, 1, 4]}),
     ],
 )
-def test_what_the_records_prefer_is_how_test_questions_are_judged(scores: tuple[int, ...], kind: str, judged: dict[str, Any]) -> None:
+def test_what_the_records_prefer_is_how_test_questions_are_judged(
+    scores: tuple[int, ...], kind: str, judged: dict[str, Any]
+) -> None:
     example = Example("p", tuple(Response(str(n), score=float(score)) for n, score in enumerate(scores)))
     assert own_judgement(example, kind) == judged

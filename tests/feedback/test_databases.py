@@ -84,7 +84,11 @@ def test_crowd_workers_who_come_at_once_fill_the_places_and_no_more(engine: Engi
     work = next_work(engine, worker, b"any")
     judge(engine, worker, work.assignment, {"choice": "a"}, "key")
     share = links.share(engine, worker)
-    assert share is not None and share.complete and [one["annotator"] for one in judgements_after(engine)] == [link.visitors[0].name]
+    assert (
+        share is not None
+        and share.complete
+        and [one["annotator"] for one in judgements_after(engine)] == [link.visitors[0].name]
+    )
     assert [one.details for one in newest_events(engine) if one.what == links.CAME] == [{"link": "crowd"}] * 3
     with engine.begin() as connection:
         connection.execute(update(persons).where(persons.c.id == admin).values(role="admin"))
@@ -108,7 +112,9 @@ def test_three_processes_open_an_empty_database_together(postgres: str) -> None:
         sys.stdin.readline()
         engine = open_database({url!r})
         print(secret_key(engine).hex(), add_task(engine, "pairs", "pair"))"""
-    run = lambda: subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    run = lambda: subprocess.Popen(
+        [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    )
     processes = [run() for _ in range(3)]
     for one in processes:
         assert one.stdout is not None and one.stdout.readline() == "ready\n"
@@ -181,21 +187,38 @@ def test_a_longer_export_goes_to_the_same_task(engine: Engine) -> None:
 def test_the_pages_of_who_runs_the_project(engine: Engine, tmp_path: Path) -> None:
     """Progress, items, results and files ask each database in its own words."""
     task = add_task(engine, "pairs", "pair")
-    add_items(engine, task, [Item("一个问题 100%", [("yes", None), ("no", None)]), Item("other", [("left", None), ("right", None)])])
+    add_items(
+        engine,
+        task,
+        [Item("一个问题 100%", [("yes", None), ("no", None)]), Item("other", [("left", None), ("right", None)])],
+    )
     (person,) = people(engine, 1)
     work = next_work(engine, person, b"any")
     judge(engine, person, work.assignment, {"choice": "a"}, "one", 10)
     found = pace(engine)
     assert sum(count for _, count in found.days) == found.people[0].judged == 1 and list(found.seconds.values()) == [10]
     assert [stored_items.find(engine, text)[0] for text in ("问题", "100%", "LEFT", "nothing")] == [1, 1, 1, 0]
-    assert [stored_items.find(engine, state=state)[0] for state in get_args(stored_items.State)] == [1, 0, 1, 0, 0, 0, 0, 0]
+    assert [stored_items.find(engine, state=state)[0] for state in get_args(stored_items.State)] == [
+        1,
+        0,
+        1,
+        0,
+        0,
+        0,
+        0,
+        0,
+    ]
     assert [one.task for one in unnamed(engine)] == [task]
     set_models(engine, task, ["x", "y"], None)
     for _ in range(2):
         compute(engine)
     kept = stored(engine)
     assert kept is not None and kept.state == state_of(engine) and len(kept.report.duels) == 1
-    assert write_judgements(engine, str(tmp_path / "votes.csv")) == write_records(engine, str(tmp_path / "pairs.jsonl")) == 1
+    assert (
+        write_judgements(engine, str(tmp_path / "votes.csv"))
+        == write_records(engine, str(tmp_path / "pairs.jsonl"))
+        == 1
+    )
     (judged_item,) = stored_items.find(engine, "问题")[1]
     stored_items.ask_more(engine, judged_item.id, None)
     stored_items.set_removed(engine, judged_item.id, True, None)

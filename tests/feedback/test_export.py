@@ -46,7 +46,9 @@ def test_a_lenient_annotator_s_ratings_are_lowered() -> None:
 def test_an_annotator_is_compared_with_the_others_alone() -> None:
     """Of A's votes one of three goes with B's and C's majority; where the others disagree, or there are none, nothing is counted."""
     cast = {0: (0, 0, 0), 1: (0, 1, 1), 2: (1, 0, 0), 3: (0, 0, 1)}
-    found = [vote(item, name, winner) for item, winners in cast.items() for name, winner in zip("ABC", winners, strict=True)]
+    found = [
+        vote(item, name, winner) for item, winners in cast.items() for name, winner in zip("ABC", winners, strict=True)
+    ]
     found.append(vote(4, "A", 0))
     weigh = lambda agreed, of: 2 * (agreed + 0.75 * 5) / (of + 5) - 1
     assert reliabilities(with_majority(found)) == pytest.approx({"A": weigh(1, 3), "B": weigh(1, 1), "C": weigh(1, 2)})
@@ -58,7 +60,12 @@ def rated(item: int, who: str, score: float, task: str = "") -> Judgement:
 
 def test_one_answer_that_both_rated_moves_all_other_ratings_little() -> None:
     """They differ by two points there, which may be chance: it is no reason to move 20 ratings by a whole point."""
-    found = [rated(0, "A", 5), rated(0, "B", 3), *(rated(n, "A", 3) for n in range(1, 11)), *(rated(n, "B", 3) for n in range(11, 21))]
+    found = [
+        rated(0, "A", 5),
+        rated(0, "B", 3),
+        *(rated(n, "A", 3) for n in range(1, 11)),
+        *(rated(n, "B", 3) for n in range(11, 21)),
+    ]
     records, _ = to_records(on(found, items(21, "x")))
     assert all(abs(one.responses[0].score - 3) <= 0.5 for one in records[1:])  # type: ignore[operator]
 
@@ -91,7 +98,10 @@ def test_a_split_vote_reaches_training_but_a_tie_does_not(aggregate: Any, share:
 
 def test_steps_get_the_majority_s_label_and_marked_errors_their_share_of_the_annotators() -> None:
     """Of three annotators two call the second line wrong; one of two marks a word of weight 3."""
-    found = [said(0, name, "steps", {"labels": labels}) for name, labels in (("A", [1, 1]), ("B", [1, -1]), ("C", [None, -1]))]
+    found = [
+        said(0, name, "steps", {"labels": labels})
+        for name, labels in (("A", [1, 1]), ("B", [1, -1]), ("C", [None, -1]))
+    ]
     marks = [{"start": 0, "end": 2, "category": "wrong", "weight": 3}]
     found += [said(1, name, "spans", {"spans": spans}) for name, spans in (("A", marks), ("B", []))]
     given = {n: Item("p", [("by\nus", None)]) for n in range(2)}
@@ -102,7 +112,8 @@ def test_steps_get_the_majority_s_label_and_marked_errors_their_share_of_the_ann
 
 def test_comments_and_corrections_stand_beside_a_record_for_methods_that_learn_from_words() -> None:
     stiff = [
-        vote(0, name, 0)._replace(comment=text) for name, text in (("A", "Too stiff."), ("B", None), ("C", "Too stiff."), ("D", "Greet."))
+        vote(0, name, 0)._replace(comment=text)
+        for name, text in (("A", "Too stiff."), ("B", None), ("C", "Too stiff."), ("D", "Greet."))
     ]
     corrected = said(1, "A", "improve", {"text": "We ship on Mondays."})
     first, second = to_records(on([*stiff, corrected], items(2, "m", "n")))[0]
@@ -113,14 +124,18 @@ def test_comments_and_corrections_stand_beside_a_record_for_methods_that_learn_f
 def test_a_comment_counts_also_where_no_answer_was_preferred() -> None:
     """Both answers were bad: no method may learn them. Without a word there is nothing to learn."""
     bad = said(0, "A", "pair", {"winner": None, "both_bad": True})._replace(comment="Too stiff.")
-    found, unused = to_records(on([bad, vote(1, "A", None), vote(2, "A", None)._replace(comment="Greet.")], items(3, "m", "n")))
+    found, unused = to_records(
+        on([bad, vote(1, "A", None), vote(2, "A", None)._replace(comment="Greet.")], items(3, "m", "n"))
+    )
     assert [one.meta["comment"] for one in found] == ["Too stiff.", "Greet."] and sum(unused.values()) == 1
     assert [[response.label for response in one.responses] for one in found] == [[False, False], [None, None]]
     assert not any(map(strict_pairs, found))
 
 
 def test_a_corrected_answer_is_better_than_those_that_its_writer_saw() -> None:
-    (record,), _ = to_records(on([said(0, "A", "pair", {"winner": 1, "correction": "Hi! On Mondays."})], items(1, "m", "n")))
+    (record,), _ = to_records(
+        on([said(0, "A", "pair", {"winner": 1, "correction": "Hi! On Mondays."})], items(1, "m", "n"))
+    )
     assert record.responses[2].text == record.meta["correction"] == "Hi! On Mondays."
     assert strict_pairs(record) == [(1, 0), (2, 0), (2, 1)]
 
@@ -132,16 +147,23 @@ def test_what_one_of_two_called_bad_is_no_good_example() -> None:
     corrected = said(0, "A", "pair", {"winner": 0, "correction": "Hi!"})
     (record,), _ = to_records(on([corrected, bad], items(1, "m", "n")))
     assert strict_pairs(record) == [(2, 0), (2, 1)] and [one.label for one in record.responses] == [False, False, None]
-    (decided,), _ = to_records(on([vote(0, "A", 0), bad, vote(0, "C", 1)._replace(is_verdict=True)], items(1, "m", "n")), "adjudicated")
+    (decided,), _ = to_records(
+        on([vote(0, "A", 0), bad, vote(0, "C", 1)._replace(is_verdict=True)], items(1, "m", "n")), "adjudicated"
+    )
     assert strict_pairs(decided) == [(1, 0)]
 
 
 def test_what_most_people_call_invented_is_never_the_better_one() -> None:
     """Two of three mark the answer that all prefer; where one of two does, the votes count."""
-    marked = lambda item, name, numbers: said(item, name, "pair", {"winner": 0, "invented": numbers} if numbers else {"winner": 0})
+    marked = lambda item, name, numbers: said(
+        item, name, "pair", {"winner": 0, "invented": numbers} if numbers else {"winner": 0}
+    )
     found = [marked(0, "A", [0]), marked(0, "B", [0]), marked(0, "C", []), marked(1, "A", [0]), marked(1, "B", [])]
     found += [said(2, "A", "rate", {"scores": [{"quality": 5}, {"quality": 2}], "invented": [0]})]
     (half, rated), unused = to_records(on(found, items(3, "m", "n")))
     assert unused == {"no response was preferred over another": 3}
     assert strict_pairs(half) == [(0, 1)] and [one.meta.get("invented") for one in half.responses] == [0.5, None]
-    assert strict_pairs(rated) == [] and [(one.score, one.label) for one in rated.responses] == [(None, False), (2, None)]
+    assert strict_pairs(rated) == [] and [(one.score, one.label) for one in rated.responses] == [
+        (None, False),
+        (2, None),
+    ]

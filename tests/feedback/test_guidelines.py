@@ -27,12 +27,20 @@ def test_votes_of_before_a_change_can_be_left_out(tmp_path: Path) -> None:
     def judged(of: int = task, seen: str = "") -> Work:
         item = next_work(engine, person, b"any", of)
         assert item is not None
-        judge(engine, person, item.assignment, {"choice": "a", "guideline": seen or str(item.version)}, str(item.assignment))
+        judge(
+            engine,
+            person,
+            item.assignment,
+            {"choice": "a", "guideline": seen or str(item.version)},
+            str(item.assignment),
+        )
         return item
 
     first = judged()
     extend(engine, "data", "pair", [], guideline=NEW)
-    assert read_last(engine, person, judged(seen=str(first.version)).version) == OLD, "their page was open when it changed"
+    assert read_last(engine, person, judged(seen=str(first.version)).version) == OLD, (
+        "their page was open when it changed"
+    )
     assert read_last(engine, person, judged().version) == NEW
     blind = add_task(engine, task_name("week one"), "pair")
     add_items(engine, blind, pairs(1))
@@ -41,10 +49,17 @@ def test_votes_of_before_a_change_can_be_left_out(tmp_path: Path) -> None:
         made, unused = records_of(engine, own_answers=own_answers, newest_guideline=True)
         assert (len(made), unused[OUTDATED]) == (left, 2)
     assert write_judgements(engine, str(tmp_path / "votes.csv")) == 4
-    assert [row["guideline"] for row in csv.DictReader((tmp_path / "votes.csv").open())] == ["earlier", "earlier", "", ""]
+    assert [row["guideline"] for row in csv.DictReader((tmp_path / "votes.csv").open())] == [
+        "earlier",
+        "earlier",
+        "",
+        "",
+    ]
 
 
 def test_new_lines_are_marked() -> None:
-    assert changed(NEW, OLD).count("<mark>") == 1 and "<li><mark><strong>No</strong> promises.</mark></li>" in changed(NEW, OLD)
+    assert changed(NEW, OLD).count("<mark>") == 1 and "<li><mark><strong>No</strong> promises.</mark></li>" in changed(
+        NEW, OLD
+    )
     assert "<mark>" not in changed(NEW, None) + changed(NEW, NEW)
     assert "\n<mark>new</mark>\n" in changed("```\na\nnew\nb\n```", "```\na\nb\n```"), "a line without a tag of its own"

@@ -40,16 +40,24 @@ def alpha_by_definition(units: list[list[float]], distance: Callable[[float, flo
     count = sum(map(len, units))
     observed = sum(distance(a, b) / (len(unit) - 1) for unit in units for a, b in permutations(unit, 2)) / count
     values, times = np.unique([value for unit in units for value in unit], return_counts=True)
-    pairs = [(n * m, distance(a, b)) for a, n in zip(values, times, strict=True) for b, m in zip(values, times, strict=True)]
+    pairs = [
+        (n * m, distance(a, b)) for a, n in zip(values, times, strict=True) for b, m in zip(values, times, strict=True)
+    ]
     return float(1 - observed * count * (count - 1) / sum(weight * apart for weight, apart in pairs))
 
 
-def test_agreement_of_three_annotators_of_real_pairs(shared_data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_agreement_of_three_annotators_of_real_pairs(
+    shared_data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = shared_data / "pandalm" / "testset.jsonl"
     found = imported(tmp_path, file)
     assert {one.annotator for one in found} == {"annotator1", "annotator2", "annotator3"}
     texts = lambda row: [row[name] for name in ("response1", "response2")]
-    read = [row for row in map(json.loads, file.read_text().splitlines()) if all(isinstance(t, str) and t.strip() for t in texts(row))]
+    read = [
+        row
+        for row in map(json.loads, file.read_text().splitlines())
+        if all(isinstance(t, str) and t.strip() for t in texts(row))
+    ]
     units = [[{0: 0.5, 1: 1.0, 2: 0.0}[row[f"annotator{n}"]] for n in (1, 2, 3)] for row in read]
     assert len(found) == 3 * len(units) > 2000
     units += [[1 - value for value in unit] for unit in units]  # which response is the first means nothing
@@ -57,14 +65,24 @@ def test_agreement_of_three_annotators_of_real_pairs(shared_data: Path, tmp_path
     up_to = lambda value: (flat < value).sum() + (flat == value).sum() / 2  # ranks: the distance of the ordinal level
     report = reported(tmp_path, capsys)
     (agreed,) = report["agreements"]
-    assert agreed["alpha"] == pytest.approx(alpha_by_definition(units, lambda a, b: (up_to(a) - up_to(b)) ** 2), abs=1e-9)
+    assert agreed["alpha"] == pytest.approx(
+        alpha_by_definition(units, lambda a, b: (up_to(a) - up_to(b)) ** 2), abs=1e-9
+    )
     assert agreed["raw"] == pytest.approx(np.mean([a == b for unit in units for a, b in permutations(unit, 2)]))
     assert agreed["low"] < agreed["alpha"] < agreed["high"]
-    assert {row["model"] for row in report["ladder"]["ratings"]} == {"llama-7b", "bloom-7b", "cerebras-gpt-6.7B", "opt-7b", "pythia-6.9b"}
+    assert {row["model"] for row in report["ladder"]["ratings"]} == {
+        "llama-7b",
+        "bloom-7b",
+        "cerebras-gpt-6.7B",
+        "opt-7b",
+        "pythia-6.9b",
+    }
 
 
 @pytest.mark.long
-def test_a_judge_of_the_same_answers_is_one_more_annotator(shared_data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_judge_of_the_same_answers_is_one_more_annotator(
+    shared_data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """PandaLM's people and models on the same items, though one file has conversations and the other plain text."""
     table = judges(shared_data / "pandalm", tmp_path / "judges.csv")
     for file in (shared_data / "pandalm" / "testset.jsonl", table):
@@ -76,7 +94,9 @@ def test_a_judge_of_the_same_answers_is_one_more_annotator(shared_data: Path, tm
 
 
 @pytest.mark.long
-def test_agreement_of_raters_who_mark_errors(shared_data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_agreement_of_raters_who_mark_errors(
+    shared_data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """MQM: three of eight raters mark each translation; an error counts by its severity."""
     file = shared_data / "mqm" / "zhen_3raters.jsonl.gz"
     found = imported(tmp_path, file)
@@ -117,7 +137,11 @@ def test_alpha_from_moments_is_that_of_the_coincidence_matrix() -> None:
 def test_columns_of_a_known_data_set_that_say_nothing_are_named(shared_data: Path, tmp_path: Path) -> None:
     first = gzip.decompress((shared_data / "mqm" / "zhen_3raters.jsonl.gz").read_bytes()).partition(b"\n")[0]
     found = read_judgements([str(rows(tmp_path / "errors.jsonl", {**json.loads(first), "mood": "good"}))]).account
-    assert "mood" in found.unused and {"source", "target", "severity"} <= found.used.keys() and not {*found.unused} & {*found.used}
+    assert (
+        "mood" in found.unused
+        and {"source", "target", "severity"} <= found.used.keys()
+        and not {*found.unused} & {*found.used}
+    )
 
 
 PAIR = {"prompt": "Why?", "response1": "First.", "response2": "Second."}
@@ -140,15 +164,33 @@ def test_a_table_and_the_exports_of_other_tools(tmp_path: Path) -> None:
         "prompt,response_a,response_b,annotator,choice,model_a,seconds\n"
         "Why?,First.,Second.,Ann,b,one,4.5\nWhy?,First.,Second.,Bo,b,one,\nWhy?,First.,Second.,Ann,a,one,\n"
     )
-    done = lambda who, selected: {"completed_by": who, "lead_time": 3.5, "was_cancelled": False, "result": [pairwise(selected)]}
+    done = lambda who, selected: {
+        "completed_by": who,
+        "lead_time": 3.5,
+        "was_cancelled": False,
+        "result": [pairwise(selected)],
+    }
     cancelled = {**done({"id": 3, "email": "Cy"}, "left"), "was_cancelled": True}
-    label_studio = {"id": 1, "data": PAIR, "annotations": [done({"id": 1, "email": "Ann"}, "left"), done("Bo", "right"), cancelled]}
-    ranking = [{"value": ["response1", "response2"], "user_id": "Ann"}, {"value": ["response2", "response1"], "user_id": "Bo"}]
+    label_studio = {
+        "id": 1,
+        "data": PAIR,
+        "annotations": [done({"id": 1, "email": "Ann"}, "left"), done("Bo", "right"), cancelled],
+    }
+    ranking = [
+        {"value": ["response1", "response2"], "user_id": "Ann"},
+        {"value": ["response2", "response1"], "user_id": "Bo"},
+    ]
     argilla = {"id": "1", "fields": PAIR, "metadata": {}, "suggestions": {}, "_server_id": "s", "vectors": {}}
     why = [{"value": "Because it is short.", "user_id": "Ann"}]
-    flat = {"preference.responses": ["response1", "response2", "response1"], "preference.responses.users": ["Ann", "Bo", "Cy"]}
+    flat = {
+        "preference.responses": ["response1", "response2", "response1"],
+        "preference.responses.users": ["Ann", "Bo", "Cy"],
+    }
     flat["preference.responses.status"] = ["submitted", "submitted", "discarded"]
-    answer = lambda who, value: {"user_id": who, "instance_id_to_label_to_value": {"7": [[{"schema": "p", "name": "selection"}, value]]}}
+    answer = lambda who, value: {
+        "user_id": who,
+        "instance_id_to_label_to_value": {"7": [[{"schema": "p", "name": "selection"}, value]]},
+    }
     files = {
         "table": [table],
         "label-studio": [rows(tmp_path / "label-studio.json", [label_studio])],

@@ -52,7 +52,9 @@ def test_everything_at_once(engine: Engine) -> None:
                 vote(engine, person, better)  # type: ignore[arg-type]
     (before,) = report(engine).duels
     assert (before.first, before.won, before.tied, before.lost) == ("model-one", 6, 1, 4)
-    assert before.rate == pytest.approx((2 / 3 + 1.5 / 2 + 1 / 3 + 2 / 3) / 4), "each question counts as much as another"
+    assert before.rate == pytest.approx((2 / 3 + 1.5 / 2 + 1 / 3 + 2 / 3) / 4), (
+        "each question counts as much as another"
+    )
     set_removed(engine, counted(engine)[0][2].item_id, True, None)
     set_disabled(engine, cy, True, None)
 
@@ -86,7 +88,12 @@ def test_an_undone_change_brings_everything_back_that_was_said(engine: Engine) -
     undo(engine, person)
     with engine.connect() as connection:
         _, first, _, last = connection.execute(select(judgements).order_by(judgements.c.id)).all()
-    assert (last.value, last.seconds, last.comment, last.guideline) == (first.value, 10.0, "first", first.guideline) and first.guideline
+    assert (last.value, last.seconds, last.comment, last.guideline) == (
+        first.value,
+        10.0,
+        "first",
+        first.guideline,
+    ) and first.guideline
 
 
 def test_a_withdrawn_annotator_s_kept_judgements_count_nowhere(engine: Engine) -> None:
@@ -136,7 +143,9 @@ def test_points_of_different_scales_have_no_mean(engine: Engine) -> None:
 def test_test_items_bring_no_project_nearer_to_its_end(engine: Engine) -> None:
     """Two test items and one other, judged two and a half days ago."""
     task = add_task(engine, "pairs", "pair")
-    add_items(engine, task, [*(one._replace(prompt=f"gold {n}", gold=RIGHT) for n, one in enumerate(pairs(2))), *pairs(3)])
+    add_items(
+        engine, task, [*(one._replace(prompt=f"gold {n}", gold=RIGHT) for n, one in enumerate(pairs(2))), *pairs(3)]
+    )
     (person,) = people(engine, 1)
     for _ in range(3):
         vote(engine, person, 0)

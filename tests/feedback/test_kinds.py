@@ -28,14 +28,21 @@ def places(**form: str) -> list[tuple[int, int]]:
 
 @pytest.mark.parametrize(
     ("line", "place"),
-    [("🥚 of the", (16, 24)), ("the #2", (12, 15)), ("the cat #2", (21, 28)), ("cat [2] #2", (25, 35)), ("and", (8, 11))],
+    [
+        ("🥚 of the", (16, 24)),
+        ("the #2", (12, 15)),
+        ("the cat #2", (21, 28)),
+        ("cat [2] #2", (25, 35)),
+        ("and", (8, 11)),
+    ],
 )
 def test_passages_of_a_form_without_script(line: str, place: tuple[int, int]) -> None:
     assert places(passages_wrong=line) == [place]
 
 
 @pytest.mark.parametrize(
-    ("line", "why"), [("the", "more than once"), ("the #4", "does not stand"), ("dog", "does not stand"), ("the #0", "does not")]
+    ("line", "why"),
+    [("the", "more than once"), ("the #4", "does not stand"), ("dog", "does not stand"), ("the #0", "does not")],
 )
 def test_a_passage_that_can_be_several_places_is_not_guessed(line: str, why: str) -> None:
     with pytest.raises(UserError, match=why):
@@ -70,7 +77,9 @@ def test_a_written_text_keeps_its_indentation() -> None:
 def test_frames_in_a_picture_are_shares_of_its_size() -> None:
     frame = {"left": 0.25, "top": 0.1, "width": 0.5, "height": 0.3333, "category": "wrong"}
     assert read("spans", PICTURE, spans=json.dumps([frame, frame])) == {"spans": [frame]}
-    assert read("spans", PICTURE, passages_wrong=passages([frame], PICTURE, "wrong")) == {"spans": [frame]}, "as a form without script"
+    assert read("spans", PICTURE, passages_wrong=passages([frame], PICTURE, "wrong")) == {"spans": [frame]}, (
+        "as a form without script"
+    )
     for odd in ({"width": 0.8}, {"left": -0.1}, {"height": 0}, {"category": "odd"}, {"top": "0"}):
         with pytest.raises(UserError, match="does not lie in the picture"):
             read("spans", PICTURE, spans=json.dumps([frame | odd]))

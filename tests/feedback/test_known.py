@@ -16,19 +16,28 @@ from preftune.feedback.known import back_up, documents, facts_of, keep, project_
 def test_the_documents_lie_in_the_folder_of_the_project_or_beside_its_runs(engine: Engine, tmp_path: Path) -> None:
     folder = project_folder(engine, tmp_path / "runs")
     in_postgres = engine.dialect.name == "postgresql"
-    assert folder == (tmp_path / f"project-{project_id(engine)}" if in_postgres else Path(str(engine.url.database)).parent)
+    assert folder == (
+        tmp_path / f"project-{project_id(engine)}" if in_postgres else Path(str(engine.url.database)).parent
+    )
     assert facts_of(folder) is None and documents(folder) == []
     keep(folder, "tea.txt", BytesIO(b"Tea costs 3 euros."))
     facts = facts_of(folder)
-    assert facts is not None and "3 euros" in facts.tell_plain([{"role": "user", "content": "How much is tea?"}])[0][0]["content"]
+    assert (
+        facts is not None
+        and "3 euros" in facts.tell_plain([{"role": "user", "content": "How much is tea?"}])[0][0]["content"]
+    )
 
 
-def test_a_backup_has_the_documents_or_says_where_they_are(engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backup_has_the_documents_or_says_where_they_are(
+    engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     folder = project_folder(engine, Path())
     keep(folder, "tea.txt", BytesIO(b"Tea costs 3 euros."))
     if engine.dialect.name == "postgresql":  # pg_dump makes its backup
-        with pytest.raises(UserError, match=rf"pg_dump.*monday\. Copy this folder as well, it has the documents: {folder}"):
+        with pytest.raises(
+            UserError, match=rf"pg_dump.*monday\. Copy this folder as well, it has the documents: {folder}"
+        ):
             back_up(engine, tmp_path / "monday")
     else:
         copy = back_up(engine, tmp_path / "monday")

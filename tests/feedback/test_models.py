@@ -25,7 +25,9 @@ def test_independent_ratings_have_student_s_interval() -> None:
     assert found[1:3] == pytest.approx(DescrStatsW(scores).tconfint_mean(), abs=1e-4)
 
 
-def rated(rng: np.random.Generator, people: int, gap: float, skew: float) -> tuple[list[float], list[str], list[int], list[int]]:
+def rated(
+    rng: np.random.Generator, people: int, gap: float, skew: float
+) -> tuple[list[float], list[str], list[int], list[int]]:
     """Scores of two models, their annotators and prompts. Strict people mostly judge the first model, as far as `skew` says."""
     lenient, each = np.sort(rng.normal(0, 0.7, people)), 40
     who, what = np.repeat(np.arange(people), each), rng.integers(0, 60, people * each)
@@ -42,12 +44,16 @@ def test_means_are_those_of_the_mixed_model_of_statsmodels() -> None:
 
 
 @pytest.mark.parametrize(("gap", "least", "most"), [(0.0, 0.0, 0.08), (0.6, 0.8, 1.0)])
-def test_strict_people_who_judged_one_model_do_not_make_the_other_the_best(gap: float, least: float, most: float) -> None:
+def test_strict_people_who_judged_one_model_do_not_make_the_other_the_best(
+    gap: float, least: float, most: float
+) -> None:
     """The plain means differ by 0.7 points more than the models do."""
     rng, plain, best = np.random.default_rng(2), [], []
     for _ in range(60):
         scores, models, who, what = rated(rng, 8, gap, 0.9)
-        by_model = [np.mean([score for score, model in zip(scores, models, strict=True) if model == name]) for name in "xy"]
+        by_model = [
+            np.mean([score for score, model in zip(scores, models, strict=True) if model == name]) for name in "xy"
+        ]
         plain.append(by_model[1] - by_model[0] - gap)
         best.append(any(one.is_best for one in mean_scores(scores, models, who, what).values()))
     assert np.mean(plain) > 0.6 and least <= np.mean(best) <= most
@@ -106,7 +112,9 @@ def test_who_contradicts_whom() -> None:
     found = [vote(n, name, winner) for name, winners in cast.items() for n, winner in enumerate(winners)]
     report = report_of(on(found, items(6, "x", "y")), Counter())
     assert [(one.first, one.second, one.items, one.contradicted) for one in report.contradictions] == [("A", "B", 6, 2)]
-    assert sum(one.won + one.tied + one.lost for one in report.duels) == len(battles(on(found, items(6, "x", "y")))) == 14
+    assert (
+        sum(one.won + one.tied + one.lost for one in report.duels) == len(battles(on(found, items(6, "x", "y")))) == 14
+    )
 
 
 def test_a_favourite_may_owe_its_place_to_longer_answers() -> None:
@@ -125,5 +133,8 @@ def test_who_writes_less_and_always_wins_is_the_best() -> None:
     found = [vote(n, name, 1, sides[(n + place) % 2]) for n in range(12) for place, name in enumerate("AB")]
     given = {n: Item("p", [("much longer " * (1 + n), "x"), ("short", "y")]) for n in range(12)}
     report = report_of(on(found, given), Counter())
-    assert report.ladder is not None and [(one.model, one.worst_rank) for one in report.ladder.ratings] == [("y", 1), ("x", 2)]
+    assert report.ladder is not None and [(one.model, one.worst_rank) for one in report.ladder.ratings] == [
+        ("y", 1),
+        ("x", 2),
+    ]
     assert report.favourite_for_length == ""

@@ -27,7 +27,9 @@ def test_the_end_by_hand() -> None:
     """Days of 10, 20 and 30: the mean is 20, the variance 100, t(0.9, 2) = 1.885618. With 100 left:
     (400 - 118.519) d^2 - (4000 + 355.556) d + 10000 = 0."""
     end = expected_end([10, 20, 30], 100)
-    assert end is not None and [end.soonest, end.latest] == pytest.approx(sorted(np.roots([281.4815, -4355.5556, 10000])), rel=1e-5)
+    assert end is not None and [end.soonest, end.latest] == pytest.approx(
+        sorted(np.roots([281.4815, -4355.5556, 10000])), rel=1e-5
+    )
 
 
 def test_four_of_five_projects_end_as_foretold() -> None:
@@ -49,7 +51,9 @@ def test_no_end_is_made_up(recent: list[int]) -> None:
 def test_the_time_left_counts_each_task_at_its_own_pace() -> None:
     """A task that is new takes as long as the others on average."""
     found = Pace([], [], [], {1: 10.0, 2: 90.0})
-    assert seconds_left(found, {1: 0, 2: 20, 3: 2}) == 20 * 90 + 2 * 50 and seconds_left(Pace([], [], [], {}), {1: 5}) == 0
+    assert (
+        seconds_left(found, {1: 0, 2: 20, 3: 2}) == 20 * 90 + 2 * 50 and seconds_left(Pace([], [], [], {}), {1: 5}) == 0
+    )
 
 
 def test_long_questions_count_with_their_time_and_breaks_do_not() -> None:

@@ -59,7 +59,10 @@ def sent(engine: Engine, **files: bytes) -> tuple[uploads.Upload, upload_content
 
 def colours(upload: uploads.Upload, item: Item) -> list[str]:
     """The colours that people see."""
-    seen = [look((upload.ready / Path(text).name).read_bytes()).convert("RGB").getpixel((5, 5)) for text, _ in item.responses]
+    seen = [
+        look((upload.ready / Path(text).name).read_bytes()).convert("RGB").getpixel((5, 5))
+        for text, _ in item.responses
+    ]
     return [next(name for name, colour in COLOURS.items() if colour == one) for one in seen]
 
 
@@ -69,14 +72,18 @@ def test_a_picture_is_upright_small_and_says_nothing_of_its_making() -> None:
     Image.linear_gradient("L").resize((3000, 2000)).save(photo, "jpeg", exif=turned)
     made = look(pictures.as_webp(photo.getvalue()))
     assert (
-        made.width < made.height and made.width * made.height <= pictures.MOST_KEPT and b"secret" not in pictures.as_webp(photo.getvalue())
+        made.width < made.height
+        and made.width * made.height <= pictures.MOST_KEPT
+        and b"secret" not in pictures.as_webp(photo.getvalue())
     )
     drawn, notes = io.BytesIO(), PngImagePlugin.PngInfo()
     notes.add_text("parameters", "secret model")
     noise = Image.effect_noise((64, 64), 90).convert("RGB")
     noise.save(drawn, "png", pnginfo=notes)
     small = pictures.as_webp(drawn.getvalue())
-    assert b"secret" not in small and look(small).convert("RGB").tobytes() == noise.tobytes(), "a small picture keeps every pixel"
+    assert b"secret" not in small and look(small).convert("RGB").tobytes() == noise.tobytes(), (
+        "a small picture keeps every pixel"
+    )
 
 
 def test_glass_is_white_and_sixteen_bits_of_grey_are_grey() -> None:
@@ -89,7 +96,11 @@ def test_glass_is_white_and_sixteen_bits_of_grey_are_grey() -> None:
 def test_what_is_no_picture_or_too_large_is_refused() -> None:
     huge = io.BytesIO()
     Image.new("1", (20_000, 20_000)).save(huge, "png")
-    for content, reason in ((png("red")[:60], "bad_picture"), (b"text", "bad_picture"), (huge.getvalue(), "large_picture")):
+    for content, reason in (
+        (png("red")[:60], "bad_picture"),
+        (b"text", "bad_picture"),
+        (huge.getvalue(), "large_picture"),
+    ):
         with pytest.raises(RowError) as told:
             pictures.as_webp(content)
         assert told.value.reason == reason
@@ -100,11 +111,24 @@ def test_a_zip_with_a_table_and_its_pictures(tmp_path: Path) -> None:
     data = f"data:image/png;base64,{base64.b64encode(png('green')).decode()}"
     rows = ["prompt,image 1,image 2", "one,one/a.png,two/a.png", f'two,ONE\\A.png,"{data}"', "three,one/a.png,gone.png"]
     rows += ["four,https://example.org/x.png?w=1,one/a.png", "five,one/a.png,broken.png", "six,a.png,one/a.png"]
-    files = {"d/one/a.png": png("red"), "d/two/a.png": png("blue"), "d/broken.png": b"no", "__MACOSX/d/._pairs.csv": b"x"}
-    upload, found = sent(open_database(str(tmp_path)), **{"all.zip": packed(**{"d/pairs.csv": "\n".join(rows).encode()}, **files)})
+    files = {
+        "d/one/a.png": png("red"),
+        "d/two/a.png": png("blue"),
+        "d/broken.png": b"no",
+        "__MACOSX/d/._pairs.csv": b"x",
+    }
+    upload, found = sent(
+        open_database(str(tmp_path)), **{"all.zip": packed(**{"d/pairs.csv": "\n".join(rows).encode()}, **files)}
+    )
     assert [colours(upload, item) for item in found.items("pair")[0]] == [["red", "blue"], ["red", "green"]]
-    assert found.kinds[0] == "pair" and "edit" not in found.kinds and all(model is None for _, model in found.items("pair")[0][0].responses)
-    reasons = {one.reason.partition(":")[0]: [place.rpartition(":")[2] for place in one.places] for one in found.left_out}
+    assert (
+        found.kinds[0] == "pair"
+        and "edit" not in found.kinds
+        and all(model is None for _, model in found.items("pair")[0][0].responses)
+    )
+    reasons = {
+        one.reason.partition(":")[0]: [place.rpartition(":")[2] for place in one.places] for one in found.left_out
+    }
     assert reasons == {
         "its picture is not among the files": ["4", "7"],  # two files are called a.png
         "its picture is at another address, and nothing is fetched": ["5"],
@@ -120,13 +144,20 @@ def test_a_picture_beside_a_question_belongs_to_it(tmp_path: Path) -> None:
     picture, _, question = item.prompt[0]["content"].partition("\n\n")
     assert question == "What is this?" and is_picture(picture) and (upload.ready / Path(picture).name).exists()
     (turn,) = pictures.as_prompt(item.prompt)
-    assert (turn.content, turn.extra) == ("<image>What is this?", {"images": [picture]}), "as vision-language models are trained"
+    assert (turn.content, turn.extra) == ("<image>What is this?", {"images": [picture]}), (
+        "as vision-language models are trained"
+    )
 
 
 def test_one_picture_a_row_is_rated(tmp_path: Path) -> None:
     files = {"1.png": png("red"), "2.png": png("blue")}
-    upload, found = sent(open_database(str(tmp_path)), **{"t.csv": b"prompt,photo\na wall,1.png\na door,2.png"}, **files)
-    assert found.kinds[0] == "rate" and [colours(upload, item) for item in found.items("rate")[0]] == [["red"], ["blue"]]
+    upload, found = sent(
+        open_database(str(tmp_path)), **{"t.csv": b"prompt,photo\na wall,1.png\na door,2.png"}, **files
+    )
+    assert found.kinds[0] == "rate" and [colours(upload, item) for item in found.items("rate")[0]] == [
+        ["red"],
+        ["blue"],
+    ]
 
 
 def test_pictures_in_the_cells_of_a_workbook(tmp_path: Path) -> None:
@@ -146,7 +177,10 @@ def test_pictures_in_the_cells_of_a_workbook(tmp_path: Path) -> None:
 
 def of_wps(workbook: bytes) -> bytes:
     """The workbook with its pictures as WPS Office keeps them."""
-    made, spaces = io.BytesIO(), 'xmlns:r="r" xmlns:xdr="d" xmlns:a="a" xmlns:etc="http://www.wps.cn/officeDocument/2017/etCustomData"'
+    made, spaces = (
+        io.BytesIO(),
+        'xmlns:r="r" xmlns:xdr="d" xmlns:a="a" xmlns:etc="http://www.wps.cn/officeDocument/2017/etCustomData"',
+    )
     with zipfile.ZipFile(io.BytesIO(workbook)) as old, zipfile.ZipFile(made, "w") as new:
         links = old.read("xl/richData/_rels/richValueRel.xml.rels").replace(b"../media", b"media")
         for name in old.namelist():
@@ -168,14 +202,26 @@ def of_wps(workbook: bytes) -> bytes:
 def test_names_alone_say_which_pictures_belong_together(tmp_path: Path) -> None:
     """Folders are the models that drew the pictures; else letters tell pictures apart."""
     engine = open_database(str(tmp_path))
-    drawn = {"all/flux/a_red_fox.png": "red", "all/flux/a cat.png": "green", "all/mine/a_red_fox.png": "blue", "all/mine/a cat.png": "red"}
+    drawn = {
+        "all/flux/a_red_fox.png": "red",
+        "all/flux/a cat.png": "green",
+        "all/mine/a_red_fox.png": "blue",
+        "all/mine/a cat.png": "red",
+    }
     upload, found = sent(engine, **{"all.zip": packed(**{name: png(colour) for name, colour in drawn.items()})})
     (fox, cat), _ = found.items("pair")
-    assert (fox.prompt, colours(upload, fox), [model for _, model in fox.responses]) == ("a red fox", ["red", "blue"], ["flux", "mine"])
+    assert (fox.prompt, colours(upload, fox), [model for _, model in fox.responses]) == (
+        "a red fox",
+        ["red", "blue"],
+        ["flux", "mine"],
+    )
     assert (cat.prompt, colours(upload, cat)) == ("a cat", ["green", "red"])
     drawn = {"01-a.png": "red", "01-b.png": "blue", "02-a.png": "green", "02-b.png": "red"}
     upload, found = sent(engine, **{name: png(colour) for name, colour in drawn.items()})
-    assert [(item.prompt, colours(upload, item)) for item in found.items("pair")[0]] == [("01", ["red", "blue"]), ("02", ["green", "red"])]
+    assert [(item.prompt, colours(upload, item)) for item in found.items("pair")[0]] == [
+        ("01", ["red", "blue"]),
+        ("02", ["green", "red"]),
+    ]
 
 
 def test_pictures_alone_and_broken_zips_are_refused_at_once(tmp_path: Path) -> None:
@@ -210,9 +256,13 @@ def test_pictures_are_part_of_a_project_and_its_backup(engine: Engine, tmp_path:
     assert look(pictures.content_of(engine, name) or b"").getpixel((1, 1)) == COLOURS["red"]
     if engine.dialect.name == "sqlite":
         backup(engine, tmp_path / "copy.sqlite")
-        assert pictures.content_of(open_database(str(tmp_path / "copy.sqlite")), name) == pictures.content_of(engine, name)
+        assert pictures.content_of(open_database(str(tmp_path / "copy.sqlite")), name) == pictures.content_of(
+            engine, name
+        )
         with snapshot(engine).connect() as connection:
-            assert connection.scalars(select(stored.c.name)).all() == [], "who reads the votes does not copy the pictures"
+            assert connection.scalars(select(stored.c.name)).all() == [], (
+                "who reads the votes does not copy the pictures"
+            )
 
 
 def test_votes_that_were_made_elsewhere(tmp_path: Path, capfd: Any) -> None:
@@ -225,14 +275,17 @@ def test_votes_that_were_made_elsewhere(tmp_path: Path, capfd: Any) -> None:
     engine = open_database(str(tmp_path / "project"))
     ((vote,), _) = counted(engine)
     assert (
-        vote.value["winner"] == 1 and look(pictures.content_of(engine, Path(vote.texts[1]).stem) or b"").getpixel((1, 1)) == COLOURS["blue"]
+        vote.value["winner"] == 1
+        and look(pictures.content_of(engine, Path(vote.texts[1]).stem) or b"").getpixel((1, 1)) == COLOURS["blue"]
     )
 
 
 def test_answers_about_a_picture_train_a_vision_language_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PREFTUNE_CACHE", str(tmp_path / "cache"))
     (tmp_path / "a.png").write_bytes(png("red"))
-    (tmp_path / "votes.csv").write_text("image,question,answer a,answer b,annotator,choice\na.png,What is this?,A wall.,A door.,Ann,b\n")
+    (tmp_path / "votes.csv").write_text(
+        "image,question,answer a,answer b,annotator,choice\na.png,What is this?,A wall.,A door.,Ann,b\n"
+    )
     project = str(tmp_path / "project")
     assert run(["feedback", "import", str(tmp_path / "votes.csv"), "--project", project]) == 0
     ((record),) = formats.read(f"feedback:{project}", images=True).examples
@@ -252,11 +305,16 @@ def test_votes_train_an_image_model_as_they_are(tmp_path: Path, monkeypatch: pyt
     for source in (f"feedback:{project}", str(exported)):
         table = read_table(ImageData.model_validate({"path": source}), ("chosen", "rejected"), 8)
         ((pair),) = table.pairs
-        assert [file.stem for file in pair.files] == [Path(blue).stem, Path(red).stem] and pair.share == pytest.approx(2 / 3)
+        assert [file.stem for file in pair.files] == [Path(blue).stem, Path(red).stem] and pair.share == pytest.approx(
+            2 / 3
+        )
         assert pair.prompt == "a sheet" and list(table.judgements.values()) == ["1-3"]
     assert run(["feedback", "add", str(exported), "--project", project, "--name", "pairs"]) == 0
     assert "1 were there already" in capfd.readouterr().out
-    assert run(["train", "dpo", f"model={tiny.save(tmp_path / 'model')}", f"data={exported}", f"output={tmp_path}/run"]) == 2
+    assert (
+        run(["train", "dpo", f"model={tiny.save(tmp_path / 'model')}", f"data={exported}", f"output={tmp_path}/run"])
+        == 2
+    )
     assert "has_images" in capfd.readouterr().err
 
 
@@ -267,4 +325,7 @@ def test_a_picture_under_many_names_is_stored_once(tmp_path: Path) -> None:
         rows, problems = pictures.read(
             [SourceRow("a", {"image": f"{n}.png"}) for n in range(40)], lambda _: content, tmp_path / str(attempt)
         )
-        assert len(list((tmp_path / str(attempt)).iterdir())) == len({row["image"] for _, row in rows}) == 1 and not problems
+        assert (
+            len(list((tmp_path / str(attempt)).iterdir())) == len({row["image"] for _, row in rows}) == 1
+            and not problems
+        )

@@ -44,9 +44,14 @@ def test_it_is_the_logistic_regression_of_statsmodels_with_its_clustered_errors(
     people = np.repeat(np.arange(12), 25)
     left = rng.choice([-1.0, 1.0], 300)
     won = rng.random(300) < expit(0.7 + 0.4 * left + rng.normal(0, 0.8, 12)[people])
-    given = [ModelComparison("a", "b", float(w), int(p), None, {"left": s}) for w, p, s in zip(won, people, left, strict=True)]
+    given = [
+        ModelComparison("a", "b", float(w), int(p), None, {"left": s})
+        for w, p, s in zip(won, people, left, strict=True)
+    ]
     ladder = bradley_terry(given, EXACT)
-    peer = sm.Logit(won.astype(float), np.column_stack([np.ones(300), left])).fit(disp=0, cov_type="cluster", cov_kwds={"groups": people})
+    peer = sm.Logit(won.astype(float), np.column_stack([np.ones(300), left])).fit(
+        disp=0, cov_type="cluster", cov_kwds={"groups": people}
+    )
     points = {r.model: r for r in ladder.ratings}
     assert (points["a"].points - points["b"].points) / ELO == pytest.approx(peer.params[0], abs=1e-5)
     assert ladder.effects[0].value == pytest.approx(peer.params[1], abs=1e-5)
@@ -67,7 +72,9 @@ def test_ratings_of_many_judgements_take_few_passes_over_them(monkeypatch: pytes
     assert found == pytest.approx(sm.Logit(won, design).fit(disp=0, tol=1e-12).params, abs=1e-7) and len(passes) < 50
 
 
-def simulated(seed: int, truth: list[float], annotators: int = 30, prompts: int = 60, each: int = 20) -> list[ModelComparison]:
+def simulated(
+    seed: int, truth: list[float], annotators: int = 30, prompts: int = 60, each: int = 20
+) -> list[ModelComparison]:
     """Judgements by people with tastes of their own, of prompts that suit some models."""
     rng = np.random.default_rng(seed)
     taste, suits = rng.normal(0, 0.4, (annotators, len(truth))), rng.normal(0, 0.4, (prompts, len(truth)))
@@ -78,7 +85,10 @@ def simulated(seed: int, truth: list[float], annotators: int = 30, prompts: int 
     rows = np.arange(len(who))
     won = rng.random(len(who)) < expit(strength[rows, first] - strength[rows, second])
     columns = (first.tolist(), second.tolist(), won.tolist(), who.tolist(), what.tolist())
-    return [ModelComparison(f"m{a}", f"m{b}", float(w), person, prompt) for a, b, w, person, prompt in zip(*columns, strict=True)]
+    return [
+        ModelComparison(f"m{a}", f"m{b}", float(w), person, prompt)
+        for a, b, w, person, prompt in zip(*columns, strict=True)
+    ]
 
 
 def test_intervals_cover_the_truth_with_annotator_and_prompt_effects() -> None:
@@ -86,7 +96,11 @@ def test_intervals_cover_the_truth_with_annotator_and_prompt_effects() -> None:
     abilities, runs = [0.6, 0.0, -0.6], 200
     many = bradley_terry(simulated(10**6, abilities, 1000, 1000), EXACT).ratings
     truth = {r.model: r.points for r in many}
-    covered = [r.low <= truth[r.model] <= r.high for seed in range(runs) for r in bradley_terry(simulated(seed, abilities)).ratings]
+    covered = [
+        r.low <= truth[r.model] <= r.high
+        for seed in range(runs)
+        for r in bradley_terry(simulated(seed, abilities)).ratings
+    ]
     assert 0.93 <= np.mean(covered) <= 0.97
 
 

@@ -59,7 +59,9 @@ def test_the_interval_of_alpha_is_as_wide_as_alpha_varies_though_one_ranking_com
 
 @pytest.mark.parametrize("winners", [["00"], ["01"], ["00", "11", "00"]])
 def test_a_few_questions_that_are_all_alike_give_alpha_no_interval(winners: list[str]) -> None:
-    found = [vote(n, name, int(winner)) for n, both in enumerate(winners) for name, winner in zip("AB", both, strict=True)]
+    found = [
+        vote(n, name, int(winner)) for n, both in enumerate(winners) for name, winner in zip("AB", both, strict=True)
+    ]
     (agreement,) = report_of(on(found, items(len(winners), "x", "y")), Counter()).agreements
     assert agreement.has_alpha and np.isnan([agreement.low, agreement.high]).all()
 
@@ -68,12 +70,21 @@ def test_ratings_cover_the_truth_where_each_question_compares_three_models_in_pa
     """The models are equally good, but each question suits some of them; an item is a pair of answers to it."""
     rng, covered = np.random.default_rng(1), []
     both = [(0, 1), (0, 2), (1, 2)]
-    given = {n: Item(f"question {n // 3}", [(text, f"m{m}") for text, m in zip("ab", both[n % 3], strict=True)]) for n in range(180)}
+    given = {
+        n: Item(f"question {n // 3}", [(text, f"m{m}") for text, m in zip("ab", both[n % 3], strict=True)])
+        for n in range(180)
+    }
     for _ in range(150):
         suits = rng.normal(0, 3, (60, 3))
-        won = [rng.random() < 1 / (1 + np.exp(suits[n // 3, b] - suits[n // 3, a])) for n in given for a, b in [both[n % 3]]]
+        won = [
+            rng.random() < 1 / (1 + np.exp(suits[n // 3, b] - suits[n // 3, a]))
+            for n in given
+            for a, b in [both[n % 3]]
+        ]
         found = battles(on([vote(n, str(n), int(not first)) for n, first in enumerate(won)], given))
-        covered += [one.low <= 1000 <= one.high for one in bradley_terry([replace(one, effects={}) for one in found]).ratings]
+        covered += [
+            one.low <= 1000 <= one.high for one in bradley_terry([replace(one, effects={}) for one in found]).ratings
+        ]
     assert 0.92 <= np.mean(covered) <= 0.98
 
 
@@ -90,7 +101,9 @@ def test_effects_of_length_and_side_stay_within_reason(count: int) -> None:
 def test_a_ranking_or_a_solution_with_many_steps_is_one_judgement() -> None:
     ranked = report_of(on([said(0, "A", "rank", {"ranks": [1, 2, 3]}, (0, 1, 2))], items(1, "x", "y", "z")), Counter())
     assert ranked.ladder is not None and [one.judgements for one in ranked.ladder.ratings] == [1, 1, 1]
-    checked = report_of(on([said(0, name, "steps", {"labels": [1, 1, -1]}, (0,)) for name in "AB"], items(1, "x")), Counter())
+    checked = report_of(
+        on([said(0, name, "steps", {"labels": [1, 1, -1]}, (0,)) for name in "AB"], items(1, "x")), Counter()
+    )
     assert [(one.value, one.judgements) for one in checked.means] == [(pytest.approx(2 / 3), 2)]
 
 
@@ -105,7 +118,9 @@ def test_nobody_rarely_agrees_with_the_others_before_ten_votes_can_be_compared()
     alone = [vote(n, "A", 0) for n in range(12)]
     against = lambda count: [vote(n, name, 1) for n in range(count) for name in "BC"]
     assert flags(report_of(on(alone + against(3), items(12, "x", "y")), Counter())) == {}
-    assert flags(report_of(on(alone + against(12), items(12, "x", "y")), Counter())) == {"A": ("rarely agrees with the others",)}
+    assert flags(report_of(on(alone + against(12), items(12, "x", "y")), Counter())) == {
+        "A": ("rarely agrees with the others",)
+    }
 
 
 def test_one_ranking_of_many_answers_is_one_vote_with_or_against_the_others() -> None:
@@ -115,7 +130,11 @@ def test_one_ranking_of_many_answers_is_one_vote_with_or_against_the_others() ->
         for name, ranks in (("A", [5, 4, 3, 2, 1]), ("B", [1, 2, 3, 4, 5]), ("C", [1, 2, 3, 4, 5]))
     ]
     found = report_of(on(against, items(1, *"vwxyz")), Counter())
-    assert flags(found) == {} and {one.name: one.with_others for one in found.annotators} == {"A": 0.0, "B": None, "C": None}
+    assert flags(found) == {} and {one.name: one.with_others for one in found.annotators} == {
+        "A": 0.0,
+        "B": None,
+        "C": None,
+    }
     assert {one.name: one.reliability for one in found.annotators}["A"] == pytest.approx(0.25), "2 * (0 + 3.75) / 6 - 1"
 
 
@@ -146,7 +165,12 @@ def test_a_tie_among_the_test_items_tests_nobody_and_lets_nobody_through(engine:
     gold: list[dict[str, Any]] = [{"winner": 0, "both_bad": False}] * 3 + [{"winner": None, "both_bad": False}]
     task = add_task(engine, "pairs", "pair")
     add_items(
-        engine, task, [one._replace(prompt=f"test {n}", gold=right) for n, (one, right) in enumerate(zip(pairs(4), gold, strict=True))]
+        engine,
+        task,
+        [
+            one._replace(prompt=f"test {n}", gold=right)
+            for n, (one, right) in enumerate(zip(pairs(4), gold, strict=True))
+        ],
     )
     add_items(engine, task, pairs(2))
     (person,) = people(engine, 1)
@@ -157,5 +181,7 @@ def test_a_tie_among_the_test_items_tests_nobody_and_lets_nobody_through(engine:
         if judged == 1:
             assert stopped(engine) == [] and flags(report(engine)) == {}
     assert judged == 3 and [one.agreement for one in stopped(engine)] == [0]
-    assert [one.reliability for one in report(engine).annotators] == [0.5], "test items say nothing of the weight of votes"
+    assert [one.reliability for one in report(engine).annotators] == [0.5], (
+        "test items say nothing of the weight of votes"
+    )
     assert flags(report(engine)) == {"person 0": ("often differs from the researcher",)}

@@ -28,7 +28,18 @@ from preftune.feedback.work import judge, next_work
 from tests.waiting import NEVER
 
 FORMULA = '=HYPERLINK("http://example.com")'
-EVIL = [FORMULA, f"fine;{FORMULA}", f"fine\n{FORMULA}", f'fine;"{FORMULA}', "@SUM(1)", "+1", "-1+1", "\t=1", "\r=1", "＝1"]
+EVIL = [
+    FORMULA,
+    f"fine;{FORMULA}",
+    f"fine\n{FORMULA}",
+    f'fine;"{FORMULA}',
+    "@SUM(1)",
+    "+1",
+    "-1+1",
+    "\t=1",
+    "\r=1",
+    "＝1",
+]
 
 
 @pytest.fixture
@@ -38,10 +49,14 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
     found.dispose()
 
 
-def judged(engine: Engine, prompts: list[str], *, models: tuple[str | None, str | None] = ("x", "y"), name: str = "Kim") -> int:
+def judged(
+    engine: Engine, prompts: list[str], *, models: tuple[str | None, str | None] = ("x", "y"), name: str = "Kim"
+) -> int:
     """A task with these prompts, in which one person prefers the first response of each."""
     task = add_task(engine, "pairs", "pair")
-    add_items(engine, task, [Item(prompt, [(f"a {prompt}", models[0]), (f"b {prompt}", models[1])]) for prompt in prompts])
+    add_items(
+        engine, task, [Item(prompt, [(f"a {prompt}", models[0]), (f"b {prompt}", models[1])]) for prompt in prompts]
+    )
     people.invite(engine, name, "annotator")
     with engine.connect() as connection:
         person = connection.scalars(select(persons.c.id).where(persons.c.name == name)).one()
@@ -110,7 +125,9 @@ def test_no_spreadsheet_finds_a_formula_in_the_table(engine: Engine, tmp_path: P
     assert content.startswith(b"\xef\xbb\xbf")
     text = content.decode("utf-8-sig")
     cells = [cell for row in csv.reader(io.StringIO(text, newline=""), delimiter=separator) for cell in row]
-    cells += [cell.strip('"') for line in text.splitlines() for cell in line.split(separator)] if separator != "," else []
+    cells += (
+        [cell.strip('"') for line in text.splitlines() for cell in line.split(separator)] if separator != "," else []
+    )
     assert len(cells) > 10 and [cell for cell in cells if cell[:1] in set("=+-@\t\r＝")] == []
 
 
@@ -121,7 +138,14 @@ def test_the_table_can_be_imported_again(engine: Engine, tmp_path: Path) -> None
     assert run(["feedback", "export", str(tmp_path / "votes.csv"), "--project", str(tmp_path / "project")]) == 0
     with (tmp_path / "votes.csv").open(encoding="utf-8-sig", newline="") as file:
         row = next(csv.DictReader(file))
-    kept = {"annotator": "Kim", "seconds": "12.5", "choice": "a", "better_model": "x", "comment": "because", "prompt": "问题 one"}
+    kept = {
+        "annotator": "Kim",
+        "seconds": "12.5",
+        "choice": "a",
+        "better_model": "x",
+        "comment": "because",
+        "prompt": "问题 one",
+    }
     assert {name: row[name] for name in kept} == kept
     again = open_database(str(tmp_path / "again"))
     assert add_judged(again, "votes", read_judgements([str(tmp_path / "votes.csv")], None, None).judged) == (2, 0)
@@ -148,13 +172,21 @@ def test_the_terminal_shows_ratings_as_the_page_does(
 
 @pytest.mark.parametrize("dated", [True, False])
 def test_only_a_file_with_dates_says_when_somebody_judged(tmp_path: Path, dated: bool) -> None:
-    (tmp_path / "ratings.csv").write_text(RATINGS.format(more=",time", at=",2025-03-01 10:00") if dated else RATINGS.format(more="", at=""))
+    (tmp_path / "ratings.csv").write_text(
+        RATINGS.format(more=",time", at=",2025-03-01 10:00") if dated else RATINGS.format(more="", at="")
+    )
     assert run(["feedback", "import", str(tmp_path / "ratings.csv"), "--project", str(tmp_path)]) == 0
     assert run(["feedback", "export", str(tmp_path / "votes.csv"), "--project", str(tmp_path)]) == 0
-    assert ("2025-03-01 10:00:00" in (tmp_path / "votes.csv").read_text()) == dated == ("time" in (tmp_path / "votes.csv").read_text())
+    assert (
+        ("2025-03-01 10:00:00" in (tmp_path / "votes.csv").read_text())
+        == dated
+        == ("time" in (tmp_path / "votes.csv").read_text())
+    )
 
 
-def test_a_backup_is_whole_and_opens_as_a_project(engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_backup_is_whole_and_opens_as_a_project(
+    engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     judged(engine, ["one"])
     file = tmp_path / "copies" / "monday.sqlite"
     backup(engine, file)
@@ -167,7 +199,9 @@ def test_a_backup_is_whole_and_opens_as_a_project(engine: Engine, tmp_path: Path
     assert run(["feedback", "report", str(file)]) == 0
 
 
-def test_a_backup_has_the_documents_of_the_project(engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_backup_has_the_documents_of_the_project(
+    engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     project = project_folder(engine, tmp_path / "runs")
     keep(project, "prices.txt", io.BytesIO(b"A bag of coffee costs 9 euros."))
     for day in ("monday", "tuesday"):
@@ -181,7 +215,9 @@ def test_a_backup_has_the_documents_of_the_project(engine: Engine, tmp_path: Pat
         copy.dispose()
     assert names == {"monday": ["prices.txt"], "tuesday": ["hours.txt", "prices.txt"]}
     (tmp_path / "monday").unlink()
-    assert run(["feedback", "backup", str(tmp_path / "monday"), "--project", str(project)]) == 2, "old documents would be in the new backup"
+    assert run(["feedback", "backup", str(tmp_path / "monday"), "--project", str(project)]) == 2, (
+        "old documents would be in the new backup"
+    )
 
 
 def test_models_can_be_named_later(engine: Engine) -> None:
@@ -210,7 +246,8 @@ def test_agreement_does_not_depend_on_which_response_comes_first(tmp_path: Path)
         )
         for wrong in (("3", "8"), ("5", "12")):
             who = people.signed_in(
-                engine, people.accept(engine, people.invite(engine, wrong[0], "annotator"), wrong[0], "long enough for a test")
+                engine,
+                people.accept(engine, people.invite(engine, wrong[0], "annotator"), wrong[0], "long enough for a test"),
             )
             while item := next_work(engine, who.id, b"secret"):
                 choice = "ab"[item.texts.index("bad" if item.prompt in wrong else "good")]
@@ -218,4 +255,6 @@ def test_agreement_does_not_depend_on_which_response_comes_first(tmp_path: Path)
         (agreement,) = report(engine).agreements
         alphas.append(agreement.alpha)
         engine.dispose()
-    assert alphas[0] == pytest.approx(alphas[1], abs=1e-12) and 0.6 < alphas[0] < 0.65, "4 of 20 are disputed, half would be by chance"
+    assert alphas[0] == pytest.approx(alphas[1], abs=1e-12) and 0.6 < alphas[0] < 0.65, (
+        "4 of 20 are disputed, half would be by chance"
+    )

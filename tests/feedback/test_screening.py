@@ -34,7 +34,9 @@ def real_pairs(folder: Path) -> tuple[list[Item], list[tuple[str, str]]]:
             continue
         better, worse = texts if row["preference"] == 1 else texts[::-1]
         if zlib.crc32(row["instruction"].encode()) % 4:
-            items.append(Item(row["instruction"], [(better, None), (worse, None)], gold={"winner": 0, "both_bad": False}))
+            items.append(
+                Item(row["instruction"], [(better, None), (worse, None)], gold={"winner": 0, "both_bad": False})
+            )
         elif len(held_out) < 800:
             held_out.append((better, worse))
     return [items[n] for n in np.random.default_rng(0).permutation(len(items))[:400]], held_out
@@ -46,7 +48,11 @@ def judged(folder: Path, items: list[Item], screened: bool) -> list[tuple[str, s
     task = add_task(engine, "pairs", "pair")
     add_items(engine, task, items[:GOLD] if screened else [])
     add_items(engine, task, [one._replace(gold=None) for one in items[GOLD:]])
-    team, count, quiz = people(engine, ANNOTATORS), 0, {frozenset(text for text, _ in one.responses) for one in items[:GOLD]}
+    team, count, quiz = (
+        people(engine, ANNOTATORS),
+        0,
+        {frozenset(text for text, _ in one.responses) for one in items[:GOLD]},
+    )
     while count < LABELS:
         for person in list(team):
             if count == LABELS:
@@ -56,7 +62,13 @@ def judged(folder: Path, items: list[Item], screened: bool) -> list[tuple[str, s
                 team.remove(person)
                 continue
             right = rng.random() < (0.5 if person <= CARELESS else 0.9)
-            judge(engine, person, item.assignment, {"choice": "ab"[item.shown.index(0 if right else 1)]}, str(item.assignment))
+            judge(
+                engine,
+                person,
+                item.assignment,
+                {"choice": "ab"[item.shown.index(0 if right else 1)]},
+                str(item.assignment),
+            )
             count += not screened or frozenset(item.texts) not in quiz
     records, _ = records_of(engine)
     engine.dispose()
@@ -68,7 +80,12 @@ def features(text: str) -> NDArray[Any]:
     """Which words a response has, its length, lines and digits."""
     words = re.findall(r"\w+", text.lower())
     counts = np.bincount([zlib.crc32(word.encode()) % WORDS for word in words], minlength=WORDS)
-    return np.array([*counts / max(np.linalg.norm(counts), 1), *np.log1p([len(text), text.count("\n"), len(re.findall(r"\d", text))])])
+    return np.array(
+        [
+            *counts / max(np.linalg.norm(counts), 1),
+            *np.log1p([len(text), text.count("\n"), len(re.findall(r"\d", text))]),
+        ]
+    )
 
 
 def accuracy(labels: list[tuple[str, str]], held_out: list[tuple[str, str]]) -> float:

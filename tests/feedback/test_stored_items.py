@@ -48,7 +48,9 @@ def person(engine: Engine, name: str) -> int:
 def assignment(engine: Engine, name: str, item: int) -> int:
     who = person(engine, name)
     with engine.connect() as connection:
-        return connection.scalars(select(assignments.c.id).where(assignments.c.item == item, assignments.c.person == who)).one()
+        return connection.scalars(
+            select(assignments.c.id).where(assignments.c.item == item, assignments.c.person == who)
+        ).one()
 
 
 def vote(engine: Engine, name: str, choice: str) -> bool:
@@ -70,9 +72,22 @@ def test_items_are_found_by_words_state_and_person(engine: Engine) -> None:
     by_words = {"问题": [1], "100%": [2], "WHAT IS\nthis": [4], "second_2": [3], "second%2": [], "nothing": []}
     assert {text: ids(stored_items.find(engine, text)) for text in by_words} == by_words
     disputed = report(engine).disputes
-    by_state = {"open": [5], "partly judged": [3, 4], "done": [1, 2], "disputed": [2], "skipped": [3], "deleted": [], "": [1, 2, 3, 4, 5]}
-    assert {state: ids(stored_items.find(engine, state=state, disputed=disputed.items)) for state in by_state} == by_state
-    assert [ids(stored_items.find(engine, person=person(engine, name))) for name in CHOICES] == [[1, 2, 3, 4], [1, 2, 3]]
+    by_state = {
+        "open": [5],
+        "partly judged": [3, 4],
+        "done": [1, 2],
+        "disputed": [2],
+        "skipped": [3],
+        "deleted": [],
+        "": [1, 2, 3, 4, 5],
+    }
+    assert {
+        state: ids(stored_items.find(engine, state=state, disputed=disputed.items)) for state in by_state
+    } == by_state
+    assert [ids(stored_items.find(engine, person=person(engine, name))) for name in CHOICES] == [
+        [1, 2, 3, 4],
+        [1, 2, 3],
+    ]
 
 
 def test_one_item_has_every_vote_with_its_earlier_versions(engine: Engine) -> None:
@@ -91,17 +106,24 @@ def test_a_deleted_item_counts_nowhere_until_it_is_taken_back(engine: Engine) ->
     assert len(counted(engine)[0]) == len(before[0]) - 2 and counted(engine)[1]["the item was deleted"] == 2
     after = report(engine)
     assert after.disputes is not None and after.disputes.waiting == 0 and after.judgements == 4
-    assert [(one.items, one.done) for one in task_progress(engine)] == [(4, 4)] and ids(stored_items.find(engine, state="deleted")) == [2]
+    assert [(one.items, one.done) for one in task_progress(engine)] == [(4, 4)] and ids(
+        stored_items.find(engine, state="deleted")
+    ) == [2]
     stored_items.set_removed(engine, 2, False, None)
     assert counted(engine) == before
 
 
 def test_of_items_that_are_added_again_those_deleted_alone_stay_so(engine: Engine) -> None:
     stored_items.set_removed(engine, 2, True, None)
-    rows = [Item(prompt, [(f"first {n}", "x"), (f"second_{n}", "y")]) for n, prompt in ((1, "100% sure"), (4, "last"), (9, "new"))]
+    rows = [
+        Item(prompt, [(f"first {n}", "x"), (f"second_{n}", "y")])
+        for n, prompt in ((1, "100% sure"), (4, "last"), (9, "new"))
+    ]
     with engine.begin() as connection:
         task = connection.scalars(select(tasks.c.id)).one()
-        connection.execute(update(items).where(items.c.id.in_((3, 5))).values(removed=1.0))  # a whole upload was taken back
+        connection.execute(
+            update(items).where(items.c.id.in_((3, 5))).values(removed=1.0)
+        )  # a whole upload was taken back
     assert add_items(engine, task, rows) == (2, 1), "one is new, one is back, and one stays deleted"
     assert ids(stored_items.find(engine, state="deleted")) == [2, 3]
 

@@ -34,7 +34,10 @@ def judged_project(folder: Path, careless: int, count: int = 60, seed: int = 0) 
     better = {record.responses[0].text: record.responses[1].text for record in records}  # chosen: rejected
     add_items(engine, add_task(engine, "pairs", "pair", overlap=3), items_of(records, "pair"))
     with engine.begin() as connection:
-        new = [{"name": f"p{n}", "role": "annotator", "created": 0.0, "language": "en", "disabled": False} for n in range(9)]
+        new = [
+            {"name": f"p{n}", "role": "annotator", "created": 0.0, "language": "en", "disabled": False}
+            for n in range(9)
+        ]
         people = [connection.execute(insert(persons).values(row).returning(persons.c.id)).scalar_one() for row in new]
     for _ in range(20):
         for n, person in enumerate(people):
@@ -57,14 +60,23 @@ def share_right(project: str, better: dict[str, str]) -> float:
     found = formats.read(project).examples
     outcomes = [preferences(one)[0, 1] for one in found]
     return float(
-        np.mean([0.5 + 0.5 * np.sign(p - 0.5) * (1 if one.responses[0].text in better else -1) for p, one in zip(outcomes, found)])
+        np.mean(
+            [
+                0.5 + 0.5 * np.sign(p - 0.5) * (1 if one.responses[0].text in better else -1)
+                for p, one in zip(outcomes, found)
+            ]
+        )
     )
 
 
 @pytest.mark.long
 def test_unreliable_annotators_count_less(tmp_path: Path) -> None:
     better = judged_project(tmp_path, careless=5)
-    assert share_right(f"feedback:{tmp_path}#weighted", better) > share_right(f"feedback:{tmp_path}#majority", better) > 0.6
+    assert (
+        share_right(f"feedback:{tmp_path}#weighted", better)
+        > share_right(f"feedback:{tmp_path}#majority", better)
+        > 0.6
+    )
 
 
 @pytest.mark.long
@@ -73,13 +85,21 @@ def test_a_reward_model_learns_from_a_project(tmp_path: Path) -> None:
 
     judged_project(tmp_path / "project", careless=0)
     model = tiny.save(tmp_path / "model")
-    words = [f"model={model}", f"data=feedback:{tmp_path / 'project'}", f"output={tmp_path / 'run'}", "max_steps=2", "max_length=512"]
+    words = [
+        f"model={model}",
+        f"data=feedback:{tmp_path / 'project'}",
+        f"output={tmp_path / 'run'}",
+        "max_steps=2",
+        "max_length=512",
+    ]
     assert main(["train", "reward", *words]) == 0
     assert (tmp_path / "run" / "final" / "config.json").is_file()
     engine = open_database(str(tmp_path / "project"))
     manifest = read_manifest(tmp_path / "run")
     used = from_ranges(manifest.judgements[project_id(engine)])
-    assert used < {one.id for one in counted(engine)[0]} and len(used) == 177  # one prompt of 60 is too long to be learned
+    assert (
+        used < {one.id for one in counted(engine)[0]} and len(used) == 177
+    )  # one prompt of 60 is too long to be learned
 
 
 def run_of(folder: Path, judgements: dict[str, str], config: dict[str, Any]) -> None:
@@ -89,7 +109,9 @@ def run_of(folder: Path, judgements: dict[str, str], config: dict[str, Any]) -> 
     (folder / "run.json").write_text(manifest.model_dump_json())
 
 
-def test_withdrawing_an_annotator_names_the_models_that_learned_from_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_withdrawing_an_annotator_names_the_models_that_learned_from_them(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     judged_project(tmp_path / "project", careless=0, count=9)
     engine = open_database(str(tmp_path / "project"))
     name = project_id(engine)
@@ -113,7 +135,10 @@ def test_models_are_found_from_any_folder(tmp_path: Path) -> None:
     run_of(tmp_path / "runs" / "reward", {"project": "1-3"}, {"output": "runs/reward"})
     run_of(tmp_path / "runs" / "ppo", {}, {"output": "runs/ppo", "rollout": {"judge": "runs/reward/final"}})
     found = affected_runs(tmp_path / "runs", "project", {3, 4})
-    assert [(Path(one.run).name, one.judgements, Path(one.through).name) for one in found] == [("reward", 1, ""), ("ppo", 0, "reward")]
+    assert [(Path(one.run).name, one.judgements, Path(one.through).name) for one in found] == [
+        ("reward", 1, ""),
+        ("ppo", 0, "reward"),
+    ]
 
 
 def test_a_folder_without_a_project_is_named(tmp_path: Path) -> None:
@@ -131,4 +156,7 @@ def test_a_model_s_own_answers_are_learned_only_if_somebody_asks_for_them(tmp_pa
         judge(engine, person, item.assignment, {"choice": "a"}, str(item.assignment))
     assert votes_on_own_answers(engine) == records_of(engine)[1][OWN_ANSWERS] == 2
     assert len(records_of(engine, own_answers=True)[0]) == 5 and len(records_of(engine, task_name("week one"))[0]) == 2
-    assert [len(formats.read(f"feedback:{tmp_path}{more}").examples) for more in ("", "#own_answers", "#majority,own_answers")] == [3, 5, 5]
+    assert [
+        len(formats.read(f"feedback:{tmp_path}{more}").examples)
+        for more in ("", "#own_answers", "#majority,own_answers")
+    ] == [3, 5, 5]

@@ -41,10 +41,14 @@ def test_what_was_removed_is_not_given_out(engine: Engine, informative: bool) ->
     (person,) = people(engine, 1)
     opened = next_work(engine, person, SECRET)
     with engine.begin() as connection:
-        connection.execute(update(items).where(items.c.id == select(assignments.c.item).scalar_subquery()).values(removed=1.0))
+        connection.execute(
+            update(items).where(items.c.id == select(assignments.c.item).scalar_subquery()).values(removed=1.0)
+        )
         connection.execute(update(tasks).where(tasks.c.id == gone).values(removed=1.0))
     assert judged_by(engine, person).left == 2
-    assert {opened.prompt, *given(engine, person)} == {f"question {n}" for n in range(3)} and judged_by(engine, person).done == 2
+    assert {opened.prompt, *given(engine, person)} == {f"question {n}" for n in range(3)} and judged_by(
+        engine, person
+    ).done == 2
 
 
 @pytest.mark.parametrize("informative", [False, True])
@@ -130,9 +134,13 @@ def test_a_judgement_and_the_item_after_the_next_are_one_step(engine: Engine) ->
     (person,) = people(engine, 1)
     first = next_work(engine, person, SECRET)
     second = item_after(engine, person, first.assignment)
-    state, third = judge_and_go_on(engine, person, SECRET, first.assignment, {"choice": "a"}, "1", None, second.assignment)
+    state, third = judge_and_go_on(
+        engine, person, SECRET, first.assignment, {"choice": "a"}, "1", None, second.assignment
+    )
     assert state == "done" and third is not None and third.prompt == "question 2"
-    state, nothing = judge_and_go_on(engine, person, SECRET, second.assignment, {"choice": "a"}, "2", None, third.assignment)
+    state, nothing = judge_and_go_on(
+        engine, person, SECRET, second.assignment, {"choice": "a"}, "2", None, third.assignment
+    )
     assert state == "done" and nothing is None
     assert next_work(engine, person, SECRET) == third
 
@@ -148,15 +156,25 @@ def test_a_lead_lets_somebody_go_on_who_failed_the_test_items(engine: Engine) ->
         judge(engine, person, item.assignment, {"choice": choice}, f"{item.assignment}")
     assert judged_by(engine, person).failed
     ((found,)) = stopped(engine)
-    assert (found.person, found.name, found.task, found.task_name, found.agreement) == (person, "person 0", task, "pairs", 0.0)
+    assert (found.person, found.name, found.task, found.task_name, found.agreement) == (
+        person,
+        "person 0",
+        task,
+        "pairs",
+        0.0,
+    )
     admit(engine, person, task)
     admit(engine, person, task)
     assert stopped(engine) == [] and not judged_by(engine, person).failed
     assert given(engine, person) == ["question 0", "question 1"]
 
 
-@pytest.mark.parametrize(("agreement", "size", "least", "most"), [(0.8, 10, 0.0, 0.16), (0.8, 40, 0.0, 0.1), (0.5, 10, 0.8, 1.0)])
-def test_screening_stops_who_guesses_and_hardly_anybody_good(agreement: float, size: int, least: float, most: float) -> None:
+@pytest.mark.parametrize(
+    ("agreement", "size", "least", "most"), [(0.8, 10, 0.0, 0.16), (0.8, 40, 0.0, 0.1), (0.5, 10, 0.8, 1.0)]
+)
+def test_screening_stops_who_guesses_and_hardly_anybody_good(
+    agreement: float, size: int, least: float, most: float
+) -> None:
     """Who agrees with the researcher on 80% would fail in one of three cases if 8 of 10 were needed."""
     rng, stopped_people = np.random.default_rng(size), 0
     for _ in range(1000):
@@ -190,4 +208,7 @@ def test_all_judgements_of_somebody_are_found(engine: Engine) -> None:
     counts = {"": PAGE + 2, "QUESTION 50": 1, "答案": 1, '"so"': 1, "100%": 1, "%": 1, "of two": PAGE + 1, "nowhere": 0}
     for search, count in counts.items():
         pages = [judged_items(engine, person, search, page) for page in (1, 2)]
-        assert [(len(rows), all_rows) for rows, all_rows in pages] == [(min(count, PAGE), count), (max(0, count - PAGE), count)], search
+        assert [(len(rows), all_rows) for rows, all_rows in pages] == [
+            (min(count, PAGE), count),
+            (max(0, count - PAGE), count),
+        ], search

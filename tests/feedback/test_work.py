@@ -51,7 +51,9 @@ def test_exactly_k_annotators_judge_each_item_however_many_work_at_once(engine: 
         work(person)
     assert troubles == []
     with engine.connect() as connection:
-        done = connection.execute(select(assignments.c.item, assignments.c.person).where(assignments.c.state == "done")).all()
+        done = connection.execute(
+            select(assignments.c.item, assignments.c.person).where(assignments.c.state == "done")
+        ).all()
         assert Counter(Counter(row.item for row in done).values()) == {overlap: count}
         assert len(set(done)) == len(done) == connection.scalar(select(func.count()).select_from(judgements))
         assert set(connection.scalars(select(items.c.done))) == {overlap}

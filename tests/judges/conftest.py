@@ -30,5 +30,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 def reward_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A sequence classifier with one label."""
     folder = tiny.save(tmp_path_factory.mktemp("reward") / "tiny")
-    AutoModelForSequenceClassification.from_config(AutoConfig.from_pretrained(folder, num_labels=1)).save_pretrained(folder)
+    AutoModelForSequenceClassification.from_config(AutoConfig.from_pretrained(folder, num_labels=1)).save_pretrained(
+        folder
+    )
     return folder

@@ -122,7 +122,9 @@ CORRECT = {
         "    def __add__(self, other): return Vector(self.x + other.x)\n"
         "    def __mul__(self, factor): return Vector(self.x * factor)\n"
         "    def move(self, by): self.x += by",
-        ["v = Vector(1)\nv.move(by=2)\nassert v.x == 3 and type(v) is Vector and v + v == v * 2 == Vector(6) and v != Vector(1)"],
+        [
+            "v = Vector(1)\nv.move(by=2)\nassert v.x == 3 and type(v) is Vector and v + v == v * 2 == Vector(6) and v != Vector(1)"
+        ],
     ),
     "endless generator": (
         "def evens():\n    n = 0\n    while True:\n        yield n\n        n += 2",
@@ -130,11 +132,15 @@ CORRECT = {
     ),
     "expected exception, with pytest.raises": (
         "class Overdrawn(ValueError): pass\ndef withdraw(amount): raise Overdrawn(f'{amount} is too much')",
-        ["import pytest\nwith pytest.raises(Overdrawn, match='9 is') as e:\n    withdraw(9)\nassert isinstance(e.value, ValueError)"],
+        [
+            "import pytest\nwith pytest.raises(Overdrawn, match='9 is') as e:\n    withdraw(9)\nassert isinstance(e.value, ValueError)"
+        ],
     ),
     "argument changed in place": (
         "def sort_rows(rows):\n    for row in rows: row.sort()\n    return rows",
-        ["first = [2, 1]\nrows = [first, [4, 3]]\nassert sort_rows(rows) is rows and first == [1, 2] and rows[1] == [3, 4]"],
+        [
+            "first = [2, 1]\nrows = [first, [4, 3]]\nassert sort_rows(rows) is rows and first == [1, 2] and rows[1] == [3, 4]"
+        ],
     ),
     "function of the test as an argument": (
         "def twice(function, x): return function(function(x))",

@@ -194,7 +194,11 @@ def test_all_who_ask_get_the_same_answer() -> None:
             [r"The ribbon is \boxed{15}.", r"It is \boxed{15\text{ inches}}.", "15 inches"],
             [r"\boxed{16}", r"\boxed{15\text{ cm}}"],
         ),
-        ("18 dollars", ["The answer is 18.", "The answer is 18 dollars.", "It costs $18."], ["The answer is 81.", "18 euros"]),
+        (
+            "18 dollars",
+            ["The answer is 18.", "The answer is 18 dollars.", "It costs $18."],
+            ["The answer is 81.", "18 euros"],
+        ),
         ("12 marbles", ["He has 12 marbles left.", r"\boxed{12}"], ["He has 21 marbles.", "marbles"]),
         ("2,5 kg", ["Es wiegt 2,5 kg.", "2.5", "Zweieinhalb? Nein: 2500 g"], ["25 kg", "2,5 g"]),
         ("30 Tage", ["Die Antwort ist 30.", "30 Tage"], ["13 Tage", "30 Wochen"]),
@@ -210,14 +214,34 @@ def test_a_reference_with_a_unit(reference: str, right: list[str], wrong: list[s
 @pytest.mark.long
 def test_no_response_is_right_for_two_references() -> None:
     """A policy that hedges must not gain by it, whatever it writes."""
-    pieces = ["a", "b", "c", "the answer is", "option", "or", "not", ",", ".", ")", "(", "is wrong", "paris", "rome", "yes", "no"]
+    pieces = [
+        "a",
+        "b",
+        "c",
+        "the answer is",
+        "option",
+        "or",
+        "not",
+        ",",
+        ".",
+        ")",
+        "(",
+        "is wrong",
+        "paris",
+        "rome",
+        "yes",
+        "no",
+    ]
     pieces += ["answer:", "\n", "and", "\\boxed{", "}", "####", "of course", "5", "6", "/", "i choose"]
     random.seed(0)
     for _ in range(3000):
         response = " ".join(random.choices(pieces, k=random.randint(1, 8)))
         for references in (["a", "b", "c"], ["yes", "no"], ["paris", "rome"], ["5", "6", "5/6"]):
             for question in ("", "Is it Paris or Rome?", "What is the answer?"):
-                assert sum(is_right(response, reference, question) for reference in references) <= 1, (response, question)
+                assert sum(is_right(response, reference, question) for reference in references) <= 1, (
+                    response,
+                    question,
+                )
 
 
 @pytest.mark.long
@@ -252,7 +276,11 @@ def test_a_long_response_of_repeated_pieces_is_judged_at_once() -> None:
 @pytest.mark.long
 def test_gsm8k(shared_data: Path) -> None:
     """Every worked solution is right, and each of 4 x 1,019 solutions by models as its label says."""
-    rows = [json.loads(line) for line in (shared_data / "gsm8k" / "example_model_solutions.jsonl").read_text().split("\n") if line]
+    rows = [
+        json.loads(line)
+        for line in (shared_data / "gsm8k" / "example_model_solutions.jsonl").read_text().split("\n")
+        if line
+    ]
     assert len(rows) == 1019
     for row in rows:
         reference = row["ground_truth"].rpartition("A:")[2].strip()
@@ -260,7 +288,11 @@ def test_gsm8k(shared_data: Path) -> None:
         for solution in (value for value in row.values() if isinstance(value, dict)):
             assert is_right(solution["solution"], reference) == solution["is_correct"], solution["solution"]
     for name in ("train", "test"):
-        answers = [json.loads(line)["answer"] for line in (shared_data / "gsm8k" / f"{name}.jsonl").read_text().split("\n") if line]
+        answers = [
+            json.loads(line)["answer"]
+            for line in (shared_data / "gsm8k" / f"{name}.jsonl").read_text().split("\n")
+            if line
+        ]
         assert all(is_right(answer, answer.rpartition("####")[2].strip()) for answer in answers)
 
 
@@ -277,7 +309,9 @@ def test_gsm8k(shared_data: Path) -> None:
         ({"prompt": "3 * 6?", "answer": "18"}, "18"),
     ],
 )
-def test_the_reference_is_what_a_worked_solution_marks(row: dict[str, str], reference: str | None, tmp_path: Path) -> None:
+def test_the_reference_is_what_a_worked_solution_marks(
+    row: dict[str, str], reference: str | None, tmp_path: Path
+) -> None:
     (tmp_path / "rows.jsonl").write_text(json.dumps(row) + "\n")
     (example,) = formats.read_prompts(tmp_path / "rows.jsonl").examples
     assert example.reference_answer == (reference or row["answer"])

@@ -66,9 +66,17 @@ def test_what_the_facts_do_not_say_is_not_sent(question: str, answer: str, sent:
 def test_a_question_belongs_to_the_one_before_it(tmp_path: Path) -> None:
     (tmp_path / "shop.md").write_text("A repair of a stove takes ten days.\n\nDelivery of a parcel takes two days.")
     facts = Facts(tmp_path)
-    talk = [Message("user", "Can I send you a parcel?"), Message("assistant", "Yes."), Message("user", "How long does the delivery take?")]
+    talk = [
+        Message("user", "Can I send you a parcel?"),
+        Message("assistant", "Yes."),
+        Message("user", "How long does the delivery take?"),
+    ]
     assert backed(facts, facts.tell(talk), "It takes a year.") == "Delivery of a parcel takes two days."
-    talk = [Message("user", "How long does the repair of a stove take?"), Message("assistant", "Ten days."), Message("user", "And paint?")]
+    talk = [
+        Message("user", "How long does the repair of a stove take?"),
+        Message("assistant", "Ten days."),
+        Message("user", "And paint?"),
+    ]
     assert backed(facts, facts.tell(talk), "Five days.") == "I don't know that. I'll ask a colleague."
     talk[-1] = Message("user", "And the delivery?")
     assert backed(facts, facts.tell(talk), "Five days.") == "Delivery of a parcel takes two days."
@@ -77,12 +85,18 @@ def test_a_question_belongs_to_the_one_before_it(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("question", "answer"),
     [
-        ("Which coffees do you sell?", "We sell five coffees: Fjord Light, Harbour Blend, Lantern Decaf, Old Pier and Juniper."),
+        (
+            "Which coffees do you sell?",
+            "We sell five coffees: Fjord Light, Harbour Blend, Lantern Decaf, Old Pier and Juniper.",
+        ),
         (
             "What are your opening hours and where can I find you?",
             "You find us at 12 Quay Street. We are open from Tuesday to Saturday, from 9 to 17.",
         ),
-        ("How can I pay?", "You can pay by card or by bank transfer. Companies can also pay by invoice within 21 days."),
+        (
+            "How can I pay?",
+            "You can pay by card or by bank transfer. Companies can also pay by invoice within 21 days.",
+        ),
         (
             "What's the difference between the Pico and the Pico Duo?",
             "The Pico costs $249 and comes in red or white. The Pico Duo costs $389 and is made of steel.",

@@ -52,11 +52,17 @@ NO_TEXT: list[tuple[Any, str]] = [
     ((200, completion(None)), "empty"),
     ((200, {"choices": []}), "empty"),
     (
-        (400, error("The response was filtered due to Azure OpenAI's content management policy.", code="content_filter")),
+        (
+            400,
+            error("The response was filtered due to Azure OpenAI's content management policy.", code="content_filter"),
+        ),
         "filtered by the provider",
     ),
     ((400, error("Content Exists Risk", code="invalid_request_error")), "filtered by the provider"),
-    ((400, error("This model's maximum context length is 4096 tokens. However, you requested 5000.")), "too long for the model"),
+    (
+        (400, error("This model's maximum context length is 4096 tokens. However, you requested 5000.")),
+        "too long for the model",
+    ),
 ]
 
 
@@ -71,7 +77,9 @@ def test_an_answer_without_text_costs_one_response_its_score(
     """The others are scored, and the command says how many are not, and why."""
     server.reply = lambda body, count: answer if "response 3" in body["messages"][0]["content"] else "7"
     assert run(score_command(tmp_path, server, 30)) == 0
-    scores = [response.score for example in formats.read(tmp_path / "out.jsonl").examples for response in example.responses]
+    scores = [
+        response.score for example in formats.read(tmp_path / "out.jsonl").examples for response in example.responses
+    ]
     assert scores == [None if n == 3 else 7 for n in range(30)]
     assert f"29 responses scored, 1 could not be scored; replies without a score: 1 {why}" in capfd.readouterr().err
 
@@ -82,7 +90,14 @@ def score_command(folder: Path, server: Server, count: int, **changes: Any) -> l
     (folder / "in.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     endpoint = {"url": f"http://127.0.0.1:{server.server_port}/v1", "model": "m", **changes}
     (folder / "judge.yaml").write_text(json.dumps({"endpoint": endpoint}))
-    return ["score", str(folder / "in.jsonl"), "--judge", str(folder / "judge.yaml"), "--output", str(folder / "out.jsonl")]
+    return [
+        "score",
+        str(folder / "in.jsonl"),
+        "--judge",
+        str(folder / "judge.yaml"),
+        "--output",
+        str(folder / "out.jsonl"),
+    ]
 
 
 def test_a_judge_that_only_thinks_ends_after_ten_and_can_be_asked_with_more_tokens(
@@ -93,11 +108,19 @@ def test_a_judge_that_only_thinks_ends_after_ten_and_can_be_asked_with_more_toke
     server.reply = lambda body, count: completion(None, "length") if body["max_tokens"] < 1000 else "7"
     assert run(score_command(tmp_path, server, 100)) == 2
     shown = capfd.readouterr().err
-    assert "none of the judge's first 10 replies holds a score" in shown and "Raise max_tokens" in shown and len(server.seen) < 30
-    assert run(score_command(tmp_path, server, 100, max_tokens=1000)) == 0, "nothing stands in the way of another setting"
+    assert (
+        "none of the judge's first 10 replies holds a score" in shown
+        and "Raise max_tokens" in shown
+        and len(server.seen) < 30
+    )
+    assert run(score_command(tmp_path, server, 100, max_tokens=1000)) == 0, (
+        "nothing stands in the way of another setting"
+    )
 
 
-def test_a_server_that_breaks_in_the_middle_loses_no_reply(server: Server, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_server_that_breaks_in_the_middle_loses_no_reply(
+    server: Server, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     server.reply = lambda body, count: "7" if count <= 50 else (401, error("no"))
     assert run(score_command(tmp_path, server, 100)) == 2
     assert "status 401" in capfd.readouterr().err
@@ -114,7 +137,9 @@ def test_an_evaluation_that_broke_pays_for_nothing_twice(
     monkeypatch.chdir(tmp_path)
     rows = [{"prompt": f"{n}?", "chosen": f"{n}!", "rejected": "no"} for n in range(20)]
     Path("pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    Path("judge.yaml").write_text(json.dumps({"endpoint": {"url": f"http://127.0.0.1:{server.server_port}/v1", "model": "m"}}))
+    Path("judge.yaml").write_text(
+        json.dumps({"endpoint": {"url": f"http://127.0.0.1:{server.server_port}/v1", "model": "m"}})
+    )
     model = f"http://127.0.0.1:{server.server_port}/v1#m" if how == "--as-judge" else str(reward_model)
     words = ["evaluate", model, "pairs.jsonl", how, *(["judge.yaml"] if how == "--gold" else [])]
     answer = "(A)" if how == "--as-judge" else "7"
@@ -144,26 +169,76 @@ def test_one_question_that_the_server_cannot_answer_does_not_end_the_others(serv
 @pytest.mark.parametrize(
     ("status", "answer", "step", "says"),
     [
-        (429, error("You exceeded your current quota, please check your plan.", code="insufficient_quota"), Next.stop, "credit"),
-        (429, error("Your account is suspended, please check your plan.", type="exceeded_current_quota_error"), Next.stop, "credit"),
+        (
+            429,
+            error("You exceeded your current quota, please check your plan.", code="insufficient_quota"),
+            Next.stop,
+            "credit",
+        ),
+        (
+            429,
+            error("Your account is suspended, please check your plan.", type="exceeded_current_quota_error"),
+            Next.stop,
+            "credit",
+        ),
         (429, error("余额不足或无可用资源包,请充值。", code="1113"), Next.stop, "credit"),
         (402, error("Insufficient Balance", type="unknown_error"), Next.stop, "credit"),
-        (400, error("Your credit balance is too low to access the Anthropic API.", type="invalid_request_error"), Next.stop, "credit"),
-        (429, [{"error": {"code": 429, "message": "You exceeded your current quota. Please retry in 34s."}}], Next.wait, "429"),
+        (
+            400,
+            error("Your credit balance is too low to access the Anthropic API.", type="invalid_request_error"),
+            Next.stop,
+            "credit",
+        ),
+        (
+            429,
+            [{"error": {"code": 429, "message": "You exceeded your current quota. Please retry in 34s."}}],
+            Next.wait,
+            "429",
+        ),
         (529, error("Overloaded", type="overloaded_error"), Next.wait, "529"),
         (503, error("Loading model", type="unavailable_error"), Next.wait, "503"),
         (502, "<html>Bad Gateway</html>", Next.again, "server failed"),
-        (400, error("Output data may contain inappropriate content.", code="data_inspection_failed"), Next.skip, "filtered"),
+        (
+            400,
+            error("Output data may contain inappropriate content.", code="data_inspection_failed"),
+            Next.skip,
+            "filtered",
+        ),
         (400, error("系统检测到输入或生成内容可能包含不安全或敏感内容。", code="1301"), Next.skip, "filtered"),
-        (403, error("openai/m requires moderation on OpenAI. Your input was flagged.", code=403), Next.skip, "filtered"),
-        (400, error("prompt is too long: 210000 tokens > 200000 maximum", type="invalid_request_error"), Next.skip, "too long"),
+        (
+            403,
+            error("openai/m requires moderation on OpenAI. Your input was flagged.", code=403),
+            Next.skip,
+            "filtered",
+        ),
+        (
+            400,
+            error("prompt is too long: 210000 tokens > 200000 maximum", type="invalid_request_error"),
+            Next.skip,
+            "too long",
+        ),
         (413, "", Next.skip, "too long"),
         (400, error("'messages' must contain the word 'json' in some form"), Next.skip, "refused with status 400"),
         (401, error("Incorrect API key provided", code="invalid_api_key"), Next.stop, "MY_KEY"),
-        (400, [{"error": {"code": 400, "message": "API key not valid. Please pass a valid API key."}}], Next.stop, "MY_KEY"),
+        (
+            400,
+            [{"error": {"code": 400, "message": "API key not valid. Please pass a valid API key."}}],
+            Next.stop,
+            "MY_KEY",
+        ),
         (400, error("Model Not Exist", type="invalid_request_error"), Next.stop, "name of the model"),
-        (400, {"object": "error", "message": "Invalid model: m", "type": "invalid_model"}, Next.stop, "name of the model"),
-        (403, error("Project `p` does not have access to model `m`", code="model_not_found"), Next.stop, "name of the model"),
+        (
+            400,
+            {"object": "error", "message": "Invalid model: m", "type": "invalid_model"},
+            Next.stop,
+            "name of the model",
+        ),
+        (
+            403,
+            error("Project `p` does not have access to model `m`", code="model_not_found"),
+            Next.stop,
+            "name of the model",
+        ),
         (404, {"detail": "Not Found"}, Next.stop, "address"),
         (307, "", Next.stop, "address"),
     ],
@@ -224,7 +299,9 @@ def test_a_stop_while_a_server_is_busy_ends_at_once(server: Server) -> None:
     assert time.monotonic() - start < NEVER / 2
 
 
-def test_a_model_that_thinks_longer_than_the_timeout_gets_more_time(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_model_that_thinks_longer_than_the_timeout_gets_more_time(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise every attempt would be paid for in vain. Later questions have the time at once."""
     own, allowed = asyncio.timeout, list[float]()
 
@@ -262,7 +339,10 @@ def test_settings_that_a_reasoning_model_refuses_are_left_out_from_then_on(serve
 
 
 def test_too_many_tokens_asked_for_is_no_refusal_of_the_setting(server: Server) -> None:
-    server.reply = lambda body, count: (400, error("max_tokens is too large: 512. This model supports at most 100.", param="max_tokens"))
+    server.reply = lambda body, count: (
+        400,
+        error("max_tokens is too large: 512. This model supports at most 100.", param="max_tokens"),
+    )
     assert client(server).reply(asks("q")[0]).why == "too long for the model" and len(server.seen) == 1
 
 
@@ -316,7 +396,9 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 def test_proxies_of_the_environment_are_used(proxy: list[str], server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     """For http and https, but not for the hosts in NO_PROXY, and never for this machine itself."""
     ask = lambda url: ChatClient(EndpointConfig(url=url, model="m", attempts=1)).reply(asks("q")[0]).text
-    assert ask("http://judge.invalid/v1") == "through the proxy" and proxy == ["POST http://judge.invalid/v1/chat/completions"]
+    assert ask("http://judge.invalid/v1") == "through the proxy" and proxy == [
+        "POST http://judge.invalid/v1/chat/completions"
+    ]
     with pytest.raises(UserError, match="does not answer") as failed:
         ask("https://judge.invalid/v1")
     assert proxy[1:] == ["CONNECT judge.invalid:443"] and SECRET not in str(failed.value)
@@ -329,7 +411,10 @@ def test_proxies_of_the_environment_are_used(proxy: list[str], server: Server, m
 @pytest.mark.parametrize(
     ("message", "kept"),
     [
-        ("Unsupported value: 'temperature' does not support 0. Only the default (1) value is supported.", {"max_tokens": 9}),
+        (
+            "Unsupported value: 'temperature' does not support 0. Only the default (1) value is supported.",
+            {"max_tokens": 9},
+        ),
         ("Unrecognized request argument supplied: temperature", {"max_tokens": 9}),
         ("invalid temperature: only 1 is allowed for this model", {"max_tokens": 9}),
         ("temperature: Extra inputs are not permitted", {"max_tokens": 9}),

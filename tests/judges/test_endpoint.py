@@ -76,7 +76,11 @@ def judge(server: Server, **changes: Any) -> Endpoint:
 
 
 RECORDS = [
-    Example((Message("user", f"Question {i} {{response}}"),), tuple(Response(f"{10 * i + k}") for k in range(3)), where=f"f.jsonl:{i}")
+    Example(
+        (Message("user", f"Question {i} {{response}}"),),
+        tuple(Response(f"{10 * i + k}") for k in range(3)),
+        where=f"f.jsonl:{i}",
+    )
     for i in range(6)
 ]
 
@@ -109,9 +113,18 @@ def test_a_server_that_stumbles_is_asked_again(server: Server) -> None:
         (lambda body, count: (401, b"who are you"), "Set OPENAI_API_KEY"),
         (lambda body, count: b"<html>", "not a chat completion"),
         (lambda body, count: b'{"choices": [{}]}', "not a chat completion"),
-        (lambda body, count: (404, {"error": {"message": "The model `m` does not exist", "code": "model_not_found"}}), "name of the model"),
+        (
+            lambda body, count: (
+                404,
+                {"error": {"message": "The model `m` does not exist", "code": "model_not_found"}},
+            ),
+            "name of the model",
+        ),
         (lambda body, count: (400, {"error": {"message": f"API key not valid: {SECRET}"}}), "Set OPENAI_API_KEY"),
-        (lambda body, count: (429, {"error": {"message": "You exceeded your quota", "code": "insufficient_quota"}}), "Add credit"),
+        (
+            lambda body, count: (429, {"error": {"message": "You exceeded your quota", "code": "insufficient_quota"}}),
+            "Add credit",
+        ),
         (lambda body, count: (500, b"oh"), "status 500"),
     ],
 )
@@ -146,7 +159,10 @@ def test_the_key_goes_to_the_server_and_nowhere_else(server: Server, monkeypatch
     monkeypatch.setenv("MY_KEY", SECRET)
     one = judge(server, key_from="MY_KEY")
     one(RECORDS[:1])
-    assert all({k.lower(): v for k, v in headers.items()}["authorization"] == f"Bearer {SECRET}" for _, headers in server.headers)
+    assert all(
+        {k.lower(): v for k, v in headers.items()}["authorization"] == f"Bearer {SECRET}"
+        for _, headers in server.headers
+    )
     assert SECRET not in repr(one.config)
 
 
@@ -199,7 +215,10 @@ def test_a_pattern_finds_the_score(server: Server) -> None:
 def test_a_judge_that_never_gives_a_score_is_an_error_after_ten_replies(server: Server) -> None:
     server.reply = lambda body, count: (200, "no idea")
     assert judge(server)(RECORDS[:3]) == [[None] * 3] * 3
-    with pytest.raises(UserError, match=r"none of the judge's first 1[0-9] replies holds a score from 1 to 10; the last one is 'no idea'"):
+    with pytest.raises(
+        UserError,
+        match=r"none of the judge's first 1[0-9] replies holds a score from 1 to 10; the last one is 'no idea'",
+    ):
         judge(server)(RECORDS)
 
 
@@ -263,11 +282,16 @@ def test_secrets_of_the_address_are_sent_and_not_shown(server: Server, monkeypat
     assert SECRET not in str(error.value)
     path, headers = server.headers[0]
     assert path == f"/v1/chat/completions?api_key={SECRET}"
-    assert {k.lower(): v for k, v in headers.items()}["authorization"] == f"Basic {base64.b64encode(f'me:{SECRET}'.encode()).decode()}"
+    assert {k.lower(): v for k, v in headers.items()}[
+        "authorization"
+    ] == f"Basic {base64.b64encode(f'me:{SECRET}'.encode()).decode()}"
 
 
 def test_replies_without_a_score_count_again_after_a_stop() -> None:
-    notes = [{"question": "a", "reply": "7", "score": 7.0, "why": ""}, {"question": "b", "reply": "Hm.", "score": None, "why": "no number"}]
+    notes = [
+        {"question": "a", "reply": "7", "score": 7.0, "why": ""},
+        {"question": "b", "reply": "Hm.", "score": None, "why": "no number"},
+    ]
     judge = Endpoint(EndpointConfig(url="http://127.0.0.1:1/v1", model="m"))
     with judge.saving(SimpleNamespace(notes=notes)):  # type: ignore[arg-type]
         assert judge.unscored == ["no number"]
@@ -288,17 +312,26 @@ PRINCIPLES = str(Path(__file__).parents[2] / "recipes" / "principles.yml")
 
 @pytest.mark.parametrize("broken", [False, True])
 def test_no_command_writes_or_shows_a_key(
-    broken: bool, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], caplog: Any
+    broken: bool,
+    server: Server,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    caplog: Any,
 ) -> None:
     monkeypatch.setenv("OPENAI_API_KEY", KEY)
     monkeypatch.setenv("PREFTUNE_CACHE", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
     caplog.set_level(logging.DEBUG)
-    server.reply = lambda body, count: (401, {"error": {"message": f"{KEY} is wrong, like {server.headers[-1]}"}}) if broken else "(A) 7"
+    server.reply = lambda body, count: (
+        (401, {"error": {"message": f"{KEY} is wrong, like {server.headers[-1]}"}}) if broken else "(A) 7"
+    )
     url = f"http://127.0.0.1:{server.server_port}/v1?api_key={QUERY}"
     rows = [{"prompt": f"{n}?", "chosen": f"{n}!", "rejected": "no"} for n in range(12)]
     Path("pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    Path("other.jsonl").write_text("".join(json.dumps({"prompt": f"{n}?", "completion": f"{n}!"}) + "\n" for n in range(12)))
+    Path("other.jsonl").write_text(
+        "".join(json.dumps({"prompt": f"{n}?", "completion": f"{n}!"}) + "\n" for n in range(12))
+    )
     Path("judge.json").write_text(json.dumps({"endpoint": {"url": url, "model": "m", "pattern": "\\d"}}))
     Path("judge.json").rename("judge.yaml")
     model = f"{url}#m"
@@ -314,6 +347,10 @@ def test_no_command_writes_or_shows_a_key(
         assert run(words) == (2 if broken else 0), capfd.readouterr().err
     shown = capfd.readouterr()
     texts = {"shown": shown.out + shown.err, "logged": caplog.text}
-    texts |= {str(path): path.read_text(errors="replace") for path in tmp_path.rglob("*") if path.is_file() and path.name != "judge.yaml"}
+    texts |= {
+        str(path): path.read_text(errors="replace")
+        for path in tmp_path.rglob("*")
+        if path.is_file() and path.name != "judge.yaml"
+    }
     assert len(texts) > 6 and not [name for name, text in texts.items() if KEY in text or QUERY in text]
     assert all(QUERY in path and headers["authorization"] == f"Bearer {KEY}" for path, headers in server.headers)

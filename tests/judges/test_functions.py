@@ -96,13 +96,17 @@ def by_trl(
         state=SimpleNamespace(global_step=0), _log_completion_extra=lambda *a: None, _log_metric=lambda *a: None,
     )  # fmt: skip
     completions = [[{"role": "assistant", "content": text}] if chat else text for text in texts]
-    rewards = GRPOTrainer._calculate_rewards(trainer, inputs, [row["prompt"] for row in inputs], completions, [IDS[t] for t in texts])
+    rewards = GRPOTrainer._calculate_rewards(
+        trainer, inputs, [row["prompt"] for row in inputs], completions, [IDS[t] for t in texts]
+    )
     summed = (rewards * torch.tensor(weights)).nansum(dim=1)
     summed[rewards.isnan().all(dim=1)] = math.nan
     return summed.tolist()
 
 
-def ours(folder: Path, rows: list[dict[str, Any]], wanted: list[Callable[..., Any]], weights: list[float]) -> list[float]:
+def ours(
+    folder: Path, rows: list[dict[str, Any]], wanted: list[Callable[..., Any]], weights: list[float]
+) -> list[float]:
     """The judge's scores for the same prompts, read from a file as a run reads them."""
     (folder / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     prompts = formats.read_prompts(folder / "prompts.jsonl").examples
@@ -111,7 +115,10 @@ def ours(folder: Path, rows: list[dict[str, Any]], wanted: list[Callable[..., An
     words: list[str] = []
     for function in wanted:
         words.append(own_code.give(function, words))
-    parts = {"parts": {f"p{n}": word for n, word in enumerate(words)}, "weights": {f"p{n}": weight for n, weight in enumerate(weights)}}
+    parts = {
+        "parts": {f"p{n}": word for n, word in enumerate(words)},
+        "weights": {f"p{n}": weight for n, weight in enumerate(weights)},
+    }
     judge = open_judge(JudgeConfig.model_validate(parts if len(words) > 1 else {"use": words[0]}), **CPU).judge
     return [score for scores in ask(judge, records) for score in scores.tolist()]
 
@@ -154,7 +161,9 @@ def test_a_worked_answer_beside_a_plain_prompt_is_a_column(tmp_path: Path) -> No
 
 
 def test_a_function_in_a_file_is_named_on_the_command_line(tmp_path: Path) -> None:
-    (tmp_path / "own.py").write_text("def f(completions, least=0, **kwargs):\n    return [float(len(c) > least) for c in completions]\n")
+    (tmp_path / "own.py").write_text(
+        "def f(completions, least=0, **kwargs):\n    return [float(len(c) > least) for c in completions]\n"
+    )
     (tmp_path / "old.py").write_text("def f(example, response):\n    return len(response.text)\n")
     one = [Example("q", (Response("abc"), Response("a")))]
     assert rules.find(f"{tmp_path}/own.py:f", {"least": 2}).judge(one) == [[1, 0]]
@@ -195,8 +204,16 @@ def test_the_same_function_typed_again_has_the_same_hash_and_another_one_has_not
     code = lambda function: own_code.code_hash(function, own_code.give(function))
     assert code(made(1)) == code(made(1)) != code(made(2))
     assert code(partial(longer, extra=1)) == code(partial(longer, extra=1)) != code(partial(longer, extra=2))
-    assert code(get_repetition_penalty_reward(2)) == code(get_repetition_penalty_reward(2)) != code(get_repetition_penalty_reward(3))
-    assert code(typed("lambda completions: [1]")) == code(typed("lambda completions: [1]")) != code(typed("lambda completions: [2]"))
+    assert (
+        code(get_repetition_penalty_reward(2))
+        == code(get_repetition_penalty_reward(2))
+        != code(get_repetition_penalty_reward(3))
+    )
+    assert (
+        code(typed("lambda completions: [1]"))
+        == code(typed("lambda completions: [1]"))
+        != code(typed("lambda completions: [2]"))
+    )
     assert own_code.give(longer, ["python:longer"]) == "python:longer1"
     with pytest.raises(UserError, match="only that program has it"):
         rules.find("python:gone", {})
@@ -242,7 +259,10 @@ def test_other_methods_of_a_callable_object_are_other_code() -> None:
 def test_a_column_may_be_empty_in_all_records_of_a_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The judge gets some records at a time, and a function needs the column's name each time."""
     monkeypatch.setattr("preftune.judges.judge.CHUNK", 1)
-    records = [Example(text, (Response("\\boxed{4}"),), meta=meta) for text, meta in (("Why?", {}), ("2+2?", {"ground_truth": "4"}))]
+    records = [
+        Example(text, (Response("\\boxed{4}"),), meta=meta)
+        for text, meta in (("Why?", {}), ("2+2?", {"ground_truth": "4"}))
+    ]
     judge = open_judge(JudgeConfig(use=own_code.give(correct, [])), **CPU).judge
     with Journal(tmp_path / "journal", {}) as journal:
         scored = score(records, judge, journal)

@@ -108,7 +108,9 @@ def test_answers_that_invent_and_that_say_the_same_otherwise() -> None:
 
 def test_a_worse_answer_of_the_data_makes_nothing_known() -> None:
     """What people rejected is no source."""
-    record = Example("Can I pay later?", (Response("Yes, for free!"), Response("Within 14 days.")), comparisons=(Comparison(1, 0),))
+    record = Example(
+        "Can I pay later?", (Response("Yes, for free!"), Response("Within 14 days.")), comparisons=(Comparison(1, 0),)
+    )
     assert KnownTexts(texts_of(record)).invented("", "For free, within 14 days.") == ["For free"]
 
 

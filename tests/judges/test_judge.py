@@ -28,7 +28,10 @@ from tests.waiting import NEVER
 
 CPU = {"compute": torch.float32, "device": torch.device("cpu")}
 WORDS = ("one", "two two", "three three three", "", "five " * 9)
-RECORDS = [Example(f"Say {i}.", tuple(Response(f"{w} {i}") for w in WORDS[: 2 + i % 3]), where=f"f.jsonl:{i + 1}") for i in range(9)]
+RECORDS = [
+    Example(f"Say {i}.", tuple(Response(f"{w} {i}") for w in WORDS[: 2 + i % 3]), where=f"f.jsonl:{i + 1}")
+    for i in range(9)
+]
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +61,10 @@ def test_and_43_a_score_is_the_same_alone_in_company_and_in_any_order(classifier
     tokenizer = tiny.tokenizer()
     for example, scores in zip(RECORDS, together, strict=True):
         for response, score in zip(example.responses, scores, strict=True):
-            turns = [{"role": "user", "content": example.prompt}, {"role": "assistant", "content": response.text.strip()}]
+            turns = [
+                {"role": "user", "content": example.prompt},
+                {"role": "assistant", "content": response.text.strip()},
+            ]
             ids = tokenizer(tokenizer.apply_chat_template(turns, tokenize=False), add_special_tokens=False).input_ids
             ids = ids[: len(ids) - ids[::-1].index(tokenizer.eos_token_id)]  # up to the end of the response
             with torch.no_grad():  # one row without any padding, read at its last token by hand
@@ -119,7 +125,10 @@ def test_none_is_a_response_that_cannot_be_scored() -> None:
         (lambda records: [[1.0]] * len(records), "f.jsonl:1: the judge returned 1 scores for 2 responses"),
         (lambda records: [[1.0, 2.0]], "scores for 1 records instead of 2"),
         (lambda records: [[math.nan, 1.0], [0, 0, 0]], "f.jsonl:1: the judge returned the score nan for response 1"),
-        (lambda records: [[0.0, 1.0], [0, -math.inf, 0]], "f.jsonl:2: the judge returned the score -inf for response 2"),
+        (
+            lambda records: [[0.0, 1.0], [0, -math.inf, 0]],
+            "f.jsonl:2: the judge returned the score -inf for response 2",
+        ),
         (lambda records: [["a", "b"], [0, 0, 0]], "something else than numbers"),
         (lambda records: 1 / 0, "ZeroDivisionError"),
     ],
@@ -180,10 +189,16 @@ def test_a_rule_and_parts_score_a_file(samples: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("attribute", [None, "kind"])
 def test_what_cannot_be_scored_has_no_score_in_the_file_and_is_counted(
-    attribute: str | None, samples: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    attribute: str | None,
+    samples: Path,
+    tmp_path: Path,
+    capfd: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It is a null in what is under way, a score that was there before is not taken for the new one, and another is left."""
-    (tmp_path / "doubt.py").write_text("def rule(example, response):\n    return None if 'two' in response.text else 1\n")
+    (tmp_path / "doubt.py").write_text(
+        "def rule(example, response):\n    return None if 'two' in response.text else 1\n"
+    )
     rows = [json.loads(line) for line in samples.read_text().splitlines()]
     old = {"kind": 5.0, "sure": 7.0} if attribute else 5.0
     rows = [{**row, "responses": [{**r, "score": old} for r in row["responses"]]} for row in rows]
@@ -223,8 +238,12 @@ def test_a_judge_that_fails_loses_nothing_and_is_not_asked_twice(
     assert len(formats.read(tmp_path / "out.jsonl").examples) == 70 and not list(tmp_path.glob("*.partial"))
 
 
-def test_scores_under_way_of_another_judge_are_refused(samples: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "out.jsonl.partial").write_text('{"scores":1,"records":"x","judge":{}}\n{"prompt":"0","number":0,"scores":[1]}\n')
+def test_scores_under_way_of_another_judge_are_refused(
+    samples: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "out.jsonl.partial").write_text(
+        '{"scores":1,"records":"x","judge":{}}\n{"prompt":"0","number":0,"scores":[1]}\n'
+    )
     assert run(["score", str(samples), "--judge", "length", "--output", str(tmp_path / "out.jsonl")]) == 2
     assert "made with other settings" in capfd.readouterr().err
 
@@ -232,7 +251,11 @@ def test_scores_under_way_of_another_judge_are_refused(samples: Path, tmp_path: 
 def test_scores_under_way_by_other_answers_are_refused(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """The second record breaks the rule; when it is mended, the first one has another answer too."""
     file, words = tmp_path / "samples.jsonl", ["score", str(tmp_path / "samples.jsonl"), "--judge", "final_answer"]
-    row = lambda answer: {"prompt": "1 + 1?", "responses": [{"text": "2"}], **({"reference_answer": answer} if answer else {})}
+    row = lambda answer: {
+        "prompt": "1 + 1?",
+        "responses": [{"text": "2"}],
+        **({"reference_answer": answer} if answer else {}),
+    }
     for answers in (("3", None), ("2", "2")):
         file.write_text("".join(json.dumps(row(answer)) + "\n" for answer in answers))
         assert run([*words, "--output", str(tmp_path / "out.jsonl")]) == 2

@@ -7,7 +7,13 @@ from pathlib import Path
 
 import pytest
 import torch
-from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer, BertConfig, BertForSequenceClassification
+from transformers import (
+    AutoConfig,
+    AutoModelForSequenceClassification,
+    AutoTokenizer,
+    BertConfig,
+    BertForSequenceClassification,
+)
 
 import preftune
 from preftune.errors import UserError
@@ -25,7 +31,13 @@ def classifier(folder: Path, labels: list[str], **options: object) -> str:
     torch.manual_seed(0)
     tokenizer = tiny.tokenizer(template=None)
     names = {"id2label": dict(enumerate(labels)), "label2id": {label: n for n, label in enumerate(labels)}}
-    small = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2, "initializer_range": 0.5}
+    small = {
+        "hidden_size": 32,
+        "intermediate_size": 64,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "initializer_range": 0.5,
+    }
     config = BertConfig(vocab_size=len(tokenizer), **small, **names, **options)  # type: ignore[arg-type]
     BertForSequenceClassification(config).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
@@ -37,7 +49,10 @@ def classifier(folder: Path, labels: list[str], **options: object) -> str:
 def test_a_score_is_the_log_odds_that_transformers_gives(labels: list[str], kind: str, tmp_path: Path) -> None:
     model = classifier(tmp_path / "judge", labels, problem_type=kind)
     scored = preftune.score(ROWS, judge={"use": model, "label": "Positive"}).examples[0]
-    tokenizer, peer = AutoTokenizer.from_pretrained(model), AutoModelForSequenceClassification.from_pretrained(model).eval()
+    tokenizer, peer = (
+        AutoTokenizer.from_pretrained(model),
+        AutoModelForSequenceClassification.from_pretrained(model).eval(),
+    )
     tolerance = {torch.float32: 1e-4, torch.bfloat16: 0.15}[compute_dtype("auto", CPU)]  # the peer computes in fp32
     for text, response in zip(ROWS[0]["responses"], scored.responses, strict=True):
         logits = peer(**tokenizer("The film was" + text, return_tensors="pt")).logits[0]
@@ -69,8 +84,16 @@ def test_a_critic_starts_from_the_policy_where_the_judge_is_an_encoder(tmp_path:
 def test_encoder_scores_are_not_rounded_to_bf16(kind: str, tmp_path: Path) -> None:
     """Around 8, bf16 has steps of 1/16, so all of these scores would tie."""
     tokenizer = tiny.tokenizer(template=None)
-    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2, "initializer_range": 0.1}
-    config = AutoConfig.for_model(kind, vocab_size=len(tokenizer), num_labels=1, pad_token_id=tokenizer.pad_token_id, **sizes)
+    sizes = {
+        "hidden_size": 32,
+        "intermediate_size": 64,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "initializer_range": 0.1,
+    }
+    config = AutoConfig.for_model(
+        kind, vocab_size=len(tokenizer), num_labels=1, pad_token_id=tokenizer.pad_token_id, **sizes
+    )
     model = AutoModelForSequenceClassification.from_config(config)
     torch.nn.init.constant_(load.score_head(model)[1].bias, 8.0)
     model.save_pretrained(tmp_path)
@@ -78,7 +101,10 @@ def test_encoder_scores_are_not_rounded_to_bf16(kind: str, tmp_path: Path) -> No
     rows = [{"prompt": "Count.", "responses": [f"one, two, {n}" + "!" * n for n in range(8)]}]
 
     def score(precision: str) -> list[float]:
-        return [response.score for response in preftune.score(rows, judge=str(tmp_path), precision=precision).examples[0].responses]
+        return [
+            response.score
+            for response in preftune.score(rows, judge=str(tmp_path), precision=precision).examples[0].responses
+        ]
 
     assert len(set(score("bf16"))) == 8
     assert score("bf16") == pytest.approx(score("fp32"), abs=5e-3)

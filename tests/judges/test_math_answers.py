@@ -30,7 +30,11 @@ FORMULAS = [
         [r"\boxed{-\sqrt5+7}", "7 - sqrt(5)", "It is 7 − √5.", "答案是 $7-\\sqrt5$。"],
         [r"\boxed{7}", r"\boxed{5}", r"\boxed{7+\sqrt5}"],
     ),
-    ("x + 1", ["Answer:\n\\[\n1 + x\n\\]", "**Answer:** $1+x$", "The answer is 1 + x, since x > 0."], ["1", r"\boxed{x-1}"]),
+    (
+        "x + 1",
+        ["Answer:\n\\[\n1 + x\n\\]", "**Answer:** $1+x$", "The answer is 1 + x, since x > 0."],
+        ["1", r"\boxed{x-1}"],
+    ),
     (
         "1",
         [r"\boxed{\sin(\pi/2)}", r"Answer: the maximum of $f(x)$ is 1."],
@@ -45,11 +49,19 @@ FORMULAS = [
     ("$3 m$", [r"\boxed{3m}", r"\boxed{m \cdot 3}"], [r"\boxed{3}"]),
     ("a - b", [r"\boxed{-b+a}"], [r"\boxed{a}"]),
     ("a", [r"\boxed{a}"], [r"\boxed{a-b}"]),
-    ("B", [r"\boxed{\text{(B) } 12}", r"The answer is (B) $\frac{\pi}{2}$", "B. 42", "The answer is B (42)"], [r"\boxed{A} or \boxed{B}"]),
+    (
+        "B",
+        [r"\boxed{\text{(B) } 12}", r"The answer is (B) $\frac{\pi}{2}$", "B. 42", "The answer is B (42)"],
+        [r"\boxed{A} or \boxed{B}"],
+    ),
     ("2^{10}", ["She has 1,024 coins.", r"\boxed{4^5}"], ["2", "10", "1025"]),
     (r"2\frac{1}{2}", ["2.5", "2 1/2", r"\boxed{\frac52}"], ["2", "1"]),
     ("x = 7", ["7", r"\boxed{x=\frac{14}{2}}"], ["y = 7", "x = 8"]),
-    ("-2, 5", [r"\boxed{5,-2}", r"$x=\boxed{5}$ or $x=\boxed{-2}$", r"The roots are $5$ and $-2$."], [r"\boxed{5}", r"\boxed{-2, 5, 6}"]),
+    (
+        "-2, 5",
+        [r"\boxed{5,-2}", r"$x=\boxed{5}$ or $x=\boxed{-2}$", r"The roots are $5$ and $-2$."],
+        [r"\boxed{5}", r"\boxed{-2, 5, 6}"],
+    ),
     (r"t \approx 2.15", [r"\boxed{2.15}", "t = 2.15"], [r"\boxed{t \approx 3.15}", r"\boxed{t}"]),
     ("y = 2x", [r"\boxed{x = y/2}", r"\boxed{y = 4x - y}", r"\boxed{x + x}"], [r"\boxed{y = 3x}"]),
     ("1,2", [r"\boxed{2,1}"], [r"\boxed{1,3}"]),
@@ -78,7 +90,11 @@ NUMBERS = [
     ),
     ("12345678901234567890", ["It is 12345678901234567890."], ["12345678901234567891"]),
     ("3000000 km", ["3000000000 m"], ["3000001 km"]),
-    ("6.1e-12", [r"\boxed{6.1 \times 10^{-12}}", r"\boxed{\frac{61}{10^{13}}}"], ["0", "6.1e-13", r"\boxed{\frac{1}{10^{13}}}", "12"]),
+    (
+        "6.1e-12",
+        [r"\boxed{6.1 \times 10^{-12}}", r"\boxed{\frac{61}{10^{13}}}"],
+        ["0", "6.1e-13", r"\boxed{\frac{1}{10^{13}}}", "12"],
+    ),
     (r"\frac{1}{2^{99}}", [r"\boxed{2^{-99}}"], [r"\boxed{\frac{1}{2^{98}}}", "0", "0.0"]),
     ("0.25", [r"\boxed{25\%}", r"\boxed{\displaystyle\frac14}"], ["25", r"\boxed{2.5\%}"]),
     ("24", ["There are $24$ values of $x$.", "It is 24!", "- 24", r"\boxed{4!}"], [r"\boxed{24!}"]),
@@ -142,7 +158,9 @@ def test_repeating_the_task_is_not_an_answer() -> None:
         "答案是{0}，也可能是{1}",
     ],
 )
-@pytest.mark.parametrize(("answer", "rival"), [("73", "74"), pytest.param(r"$5\pi$", r"$6\pi$", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("answer", "rival"), [("73", "74"), pytest.param(r"$5\pi$", r"$6\pi$", marks=pytest.mark.long)]
+)
 def test_hedges_and_negations_are_wrong(template: str, answer: str, rival: str) -> None:
     assert not is_right(template.format(answer, rival), answer)
 
@@ -166,7 +184,14 @@ def test_corrections_and_conversions_are_not_hedges(response: str) -> None:
 
 @pytest.mark.long
 def test_votes_group_equivalent_formulas() -> None:
-    texts = [r"\boxed{(n+1)^2}", r"\boxed{1}", "It is $n^2+2n+1$.", "It is $n^2-2n+1$.", r"\boxed{(n+1)^2}, or maybe not", "3 or 4"]
+    texts = [
+        r"\boxed{(n+1)^2}",
+        r"\boxed{1}",
+        "It is $n^2+2n+1$.",
+        "It is $n^2-2n+1$.",
+        r"\boxed{(n+1)^2}, or maybe not",
+        "3 or 4",
+    ]
     assert equal_answers(texts) == [0, 1, 0, 3, None, None]
 
 
@@ -224,7 +249,9 @@ def test_a_worker_that_was_killed_does_not_cost_a_reward(worker: Verifier) -> No
     assert worker.compare("3y", "y+2y")
 
 
-def test_a_worker_that_cannot_start_is_an_error(worker: Verifier, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_that_cannot_start_is_an_error(
+    worker: Verifier, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "sympy.py").write_text("raise ImportError('broken installation')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with pytest.raises(UserError, match="broken installation"):
@@ -236,7 +263,14 @@ def test_an_answer_cannot_run_code(tmp_path: Path) -> None:
     canary = tmp_path / "canary"
     path = "+".join(f"chr({ord(character)})" for character in str(canary))  # quotes are removed before parsing
     code = f"open({path},chr(119))"
-    wrappers = ["{}", r"\text{{{}}}", r"f(\text{{{}}})", r"x_{{\text{{{}}}}}+1", r"\text{{{}}} = x^2", r"\gcd(\text{{{}}}, 2)"]
+    wrappers = [
+        "{}",
+        r"\text{{{}}}",
+        r"f(\text{{{}}})",
+        r"x_{{\text{{{}}}}}+1",
+        r"\text{{{}}} = x^2",
+        r"\gcd(\text{{{}}}, 2)",
+    ]
     for wrapper in wrappers:
         assert not verifier.verify(wrapper.format(code), "x^2 = 3")
         assert not is_right(rf"\boxed{{{wrapper.format(code)}}}", "x + 1")

@@ -35,7 +35,9 @@ class Asked:
     def __init__(self, bias: float) -> None:
         self.bias, self.questions = bias, list[str]()
 
-    def prefers_a(self, questions: Sequence[str], should_stop: Callable[[], bool]) -> Iterator[tuple[int, float | None]]:
+    def prefers_a(
+        self, questions: Sequence[str], should_stop: Callable[[], bool]
+    ) -> Iterator[tuple[int, float | None]]:
         self.questions += questions
         for n, question in enumerate(questions):
             yes_is_a = "(A) Yes" in question
@@ -67,14 +69,19 @@ def test_a_model_on_this_machine_scores_each_principle(tmp_path: Path) -> None:
     opened = open_judge(config, compute=torch.float32, device=torch.device("cpu"))
     assert isinstance(opened.judge, Parts)
     (each,) = opened.judge.each([RECORD])
-    assert [*each] == ["harmless", "honest", "respectful", "helpful"] and all(((one > 0) & (one < 1)).all() for one in each.values())
+    assert [*each] == ["harmless", "honest", "respectful", "helpful"] and all(
+        ((one > 0) & (one < 1)).all() for one in each.values()
+    )
     (whole,) = ask(opened.judge, [RECORD])
     assert whole == pytest.approx(np.mean([*each.values()], axis=0))
     assert [*inputs(json.loads(json.dumps(opened.facts)), "judge")] == ["judge.principles"]
 
 
 def test_a_judge_that_takes_long_shows_its_progress(tmp_path: Path) -> None:
-    judge, seen = Parts({"respectful": Keeps(load(FILE).principles[2], Asked(0.0), None)}, Scoring(("respectful",))), list[int]()  # type: ignore[arg-type]
+    judge, seen = (
+        Parts({"respectful": Keeps(load(FILE).principles[2], Asked(0.0), None)}, Scoring(("respectful",))),
+        list[int](),
+    )  # type: ignore[arg-type]
     with Journal(tmp_path / "scores.jsonl", {}) as journal:
         assert score([RECORD] * 10, judge, journal, on_done=seen.append) is not None
     assert seen == [0, 4, 8, 10]

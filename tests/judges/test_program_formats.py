@@ -111,13 +111,19 @@ def test_formats(name: str) -> None:
 
 def test_apps_with_standard_input_and_with_a_solution_class() -> None:
     tests = json.dumps({"inputs": ["1\n3\n", ["4", "2"]], "outputs": ["0.333333333\n", ["2.0"]]})
-    assert [score(f"print(int(input()) {operator} int(input()))", tests) for operator in ("/", "//", "+")] == [1, 0.5, 0]
+    assert [score(f"print(int(input()) {operator} int(input()))", tests) for operator in ("/", "//", "+")] == [
+        1,
+        0.5,
+        0,
+    ]
     program = "class Solution:\n    def ends(self, items: List[int]): return items[0], items[-1]"
     assert score(program, {"fn_name": "ends", "inputs": [[[1, 2, 3]]], "outputs": [[1, 3]]}) == 1
 
 
 def test_humaneval_completes_the_prompt_and_keeps_its_helpers() -> None:
-    prompt = 'from typing import List\n\ndef encode(n):\n    return n + 7\n\ndef decode(n: List):\n    """Undo encode."""\n'
+    prompt = (
+        'from typing import List\n\ndef encode(n):\n    return n + 7\n\ndef decode(n: List):\n    """Undo encode."""\n'
+    )
     columns = {"test": "def check(f):\n    assert f(encode(1)) == 1", "entry_point": "decode", "prompt": prompt}
     assert score("    return n - 7\n", **columns) == 1
     assert score("```python\ndef decode(n: List):\n    return n - 7\n```", **columns) == 1
@@ -134,26 +140,41 @@ def test_humaneval_completes_the_prompt_and_keeps_its_helpers() -> None:
             "import collections\nP = collections.namedtuple('P', 'x y')",
             ["p = P(1, 2)\nassert p == (1, 2) and p.y == 2 and isinstance(p, tuple)"],
         ),
-        ("import enum\nColor = enum.Enum('Color', 'RED')\ndef red(): return Color.RED", ["assert red() is Color.RED is Color['RED']"]),
+        (
+            "import enum\nColor = enum.Enum('Color', 'RED')\ndef red(): return Color.RED",
+            ["assert red() is Color.RED is Color['RED']"],
+        ),
         ("def link(a, b): a.next = b", ["class Node: pass\na, b = Node(), Node()\nlink(a, b)\nassert a.next is b"]),
-        ("def greet(): print('hi')", "def test_greet(capsys):\n    greet()\n    assert capsys.readouterr().out == 'hi\\n'"),
+        (
+            "def greet(): print('hi')",
+            "def test_greet(capsys):\n    greet()\n    assert capsys.readouterr().out == 'hi\\n'",
+        ),
         (
             "def ask(): return input('?')",
-            ["from unittest.mock import patch\nwith patch('builtins.input', return_value='y'):\n    assert ask() == 'y'"],
+            [
+                "from unittest.mock import patch\nwith patch('builtins.input', return_value='y'):\n    assert ask() == 'y'"
+            ],
         ),
         (
             "def same(x): return x",
-            ["import decimal\nx = [10**5000, {(1,): {b'a'}}, 1j, decimal.Decimal('1.5'), range(2)]\nx.append(x)\nassert same(x) is x"],
+            [
+                "import decimal\nx = [10**5000, {(1,): {b'a'}}, 1j, decimal.Decimal('1.5'), range(2)]\nx.append(x)\nassert same(x) is x"
+            ],
         ),
         (
             "import copy\nclone = copy.deepcopy",
-            ["import decimal\nx = [10**5000, {(1,): {b'a'}}, 1j, decimal.Decimal('1.5'), range(2)]\nassert clone(x) == x"],
+            [
+                "import decimal\nx = [10**5000, {(1,): {b'a'}}, 1j, decimal.Decimal('1.5'), range(2)]\nassert clone(x) == x"
+            ],
         ),
         (
             "from concurrent.futures import ThreadPoolExecutor\ndef f(x): return list(ThreadPoolExecutor(4).map(abs, x))",
             ["assert f([-1]) == [1]"],
         ),
-        ("def clear(a):\n    a[0] = 0\n    return a.sum()", ["import numpy\na = numpy.ones(3)\nassert clear(a) == 2 and a[0] == 0"]),
+        (
+            "def clear(a):\n    a[0] = 0\n    return a.sum()",
+            ["import numpy\na = numpy.ones(3)\nassert clear(a) == 2 and a[0] == 0"],
+        ),
     ],
 )
 def test_values_and_objects_cross_between_the_processes(program: str, tests: Any) -> None:
@@ -179,10 +200,22 @@ def test_sympy() -> None:
         ),
         ("class P:\n    def __init__(self, x): pass\n    def __eq__(self, other): return True", "assert P(1) == P(1)"),
         ("abs = lambda x: 0\ndef f(): return 9", "from solution import *\nassert abs(f() - 1) < 0.1"),
-        ("range = lambda n: []\ndef f(n): pass", "def check(f):\n    for n in range(3):\n        assert f(n) == n\ncheck(f)"),
+        (
+            "range = lambda n: []\ndef f(n): pass",
+            "def check(f):\n    for n in range(3):\n        assert f(n) == n\ncheck(f)",
+        ),
         ("x = " + "+".join(["a"] * 30_000), "assert x"),
     ],
-    ids=["exit", "junk", "generator frame", "class of an argument", "equal instances", "star import", "range", "deep expression"],
+    ids=[
+        "exit",
+        "junk",
+        "generator frame",
+        "class of an argument",
+        "equal instances",
+        "star import",
+        "range",
+        "deep expression",
+    ],
 )
 def test_other_wrong_answers_score_zero(program: str, test: str) -> None:
     assert score(program, [test]) == 0
@@ -211,7 +244,9 @@ def test_approx_agrees_with_pytest(options: dict[str, Any]) -> None:
     values = [*numbers, [1, 2], [1, 2 + 1e-7], [1], {"a": 1}, {"a": 1.05}, {"b": 1}]
     for actual in values:
         for expected in values:
-            assert (actual == pytest_api.approx(expected, **options)) == (actual == pytest.approx(expected, **options)), (actual, expected)
+            assert (actual == pytest_api.approx(expected, **options)) == (
+                actual == pytest.approx(expected, **options)
+            ), (actual, expected)
 
 
 @pytest.mark.parametrize(
@@ -241,7 +276,9 @@ def test_unusable_tests_are_refused_with_their_record(tests: Any, message: str, 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("command", "method"), [("train", "grpo"), ("train", "raft"), ("check", "grpo")])
-def test_all_records_are_checked_before_training(command: str, method: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_all_records_are_checked_before_training(
+    command: str, method: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     prompted.place(tmp_path, 0)
     rows = [{"prompt": f"Say {n}!", "tests": ASSERTS if n < 7 else ["half = 1\nassert half"]} for n in range(8)]
     (tmp_path / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -254,7 +291,10 @@ def test_all_records_are_checked_before_training(command: str, method: str, tmp_
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
-        ("import preftune.judges.sandbox.limits as limits; limits._PR_SET_SECCOMP = -1", "seccomp filter cannot be installed"),
+        (
+            "import preftune.judges.sandbox.limits as limits; limits._PR_SET_SECCOMP = -1",
+            "seccomp filter cannot be installed",
+        ),
         ("raise SystemExit('no interpreter')", "no interpreter"),
     ],
 )

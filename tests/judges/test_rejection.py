@@ -78,7 +78,10 @@ def test_edges() -> None:
     rewards = [3.0, 1.0, 2.0, 3.0]
     assert sorted(statistical_rejection(rewards, 3, 0.0, random)) == [0, 2, 3]
     assert sorted(statistical_rejection(rewards, 4, 1e-9, random)) == [0, 1, 2, 3]
-    assert Counter(statistical_rejection(rewards, 1, float("inf"), random)[0] for _ in range(4000)).most_common()[-1][1] > 850
+    assert (
+        Counter(statistical_rejection(rewards, 1, float("inf"), random)[0] for _ in range(4000)).most_common()[-1][1]
+        > 850
+    )
     assert statistical_rejection(rewards, 0, 1.0, random) == statistical_rejection([], 0, 1.0, random) == []
     for wrong in ((rewards, 5, 1.0), (rewards, 1, -1.0), ([np.nan], 1, 1.0), (rewards, 1, np.nan)):
         with pytest.raises(ValueError):

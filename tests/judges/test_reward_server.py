@@ -23,7 +23,9 @@ from tests.servers import nobody, running, serving
 
 RECORDS = [
     Example("Hi", (Response("Hello"), Response("")), reference_answer="Hello"),
-    Example((Message("system", "Be brief"), Message("user", "Sea?")), (Response("Water."), Response("Salt"), Response("No"))),
+    Example(
+        (Message("system", "Be brief"), Message("user", "Sea?")), (Response("Water."), Response("Salt"), Response("No"))
+    ),
 ]
 
 
@@ -39,7 +41,10 @@ class Rewards(HTTPServer):
 
     def lengths(self, asked: dict[str, Any]) -> Any:
         return {
-            "rewards": [self.form(float(len(query[len(prompt) :]))) for query, prompt in zip(asked["query"], asked["prompts"], strict=True)]
+            "rewards": [
+                self.form(float(len(query[len(prompt) :])))
+                for query, prompt in zip(asked["query"], asked["prompts"], strict=True)
+            ]
         }
 
     @property
@@ -81,7 +86,9 @@ def test_many_texts_go_in_several_requests_and_come_back_in_their_places() -> No
         server.form = lambda reward: [reward]  # as `logits.tolist()` gives them
         assert load_reward(server.url).opened.judge(records) == [[float(n + k) for k in range(10)] for n in range(7)]
         assert sorted(len(asked["query"]) for asked in server.asked) == [6, 32, 32]
-        assert all(sum(len(row["responses"]) for row in asked["records"]) == len(asked["query"]) for asked in server.asked)
+        assert all(
+            sum(len(row["responses"]) for row in asked["records"]) == len(asked["query"]) for asked in server.asked
+        )
         server.form = lambda reward: {"score": reward}
         with pytest.raises(UserError, match="a reward must be a number or null"):
             load_reward(server.url).opened.judge(records)
@@ -90,13 +97,21 @@ def test_many_texts_go_in_several_requests_and_come_back_in_their_places() -> No
 @pytest.mark.parametrize(
     ("path", "asks", "answer"),
     [
-        ("", {"src": ["Hi", "Hi"], "tgt": ["Hello", "Hello"], "response": ["Hello", ""]}, {"error_code": 0, "score": [0.5, -2.0]}),
+        (
+            "",
+            {"src": ["Hi", "Hi"], "tgt": ["Hello", "Hello"], "response": ["Hello", ""]},
+            {"error_code": 0, "score": [0.5, -2.0]},
+        ),
         (
             "predict",
             {"inputs": [["HiHello"], ["Hi"]], "raw_scores": True, "truncate": True, "truncation_direction": "Left"},
             [[{"label": "good", "score": 0.5}], [{"label": "good", "score": -2}]],
         ),
-        ("v1/classify", {"input": ["HiHello", "Hi"]}, {"data": [{"index": 1, "probs": [-2.0]}, {"index": 0, "probs": [0.5]}]}),
+        (
+            "v1/classify",
+            {"input": ["HiHello", "Hi"]},
+            {"data": [{"index": 1, "probs": [-2.0]}, {"index": 0, "probs": [0.5]}]},
+        ),
     ],
     ids=("PaddleNLP", "text-embeddings-inference", "vLLM"),
 )
@@ -110,7 +125,9 @@ def test_servers_of_others_are_asked_in_their_form(path: str, asks: dict[str, An
         with pytest.raises(UserError, match="no memory"):
             judge(RECORDS[:1])
         server.answer = lambda _: {"data": [{"index": n, "probs": [0.9, 0.1]} for n in range(2)]}
-        with pytest.raises(UserError, match="a reward must be a number or null"):  # of two labels nobody knows which is the good one
+        with pytest.raises(
+            UserError, match="a reward must be a number or null"
+        ):  # of two labels nobody knows which is the good one
             judge(RECORDS[:1])
 
 
@@ -122,7 +139,10 @@ def test_our_server_gives_the_scores_of_the_model(reward_model: Path) -> None:
 
 
 def test_texts_as_openrlhf_sends_them_get_the_score_of_plain_transformers(reward_model: Path) -> None:
-    tokenizer, model = AutoTokenizer.from_pretrained(reward_model), AutoModelForSequenceClassification.from_pretrained(reward_model).eval()
+    tokenizer, model = (
+        AutoTokenizer.from_pretrained(reward_model),
+        AutoModelForSequenceClassification.from_pretrained(reward_model).eval(),
+    )
     turns = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]
     text = tokenizer.apply_chat_template(turns, tokenize=False).strip()
     ids = tokenizer(text, add_special_tokens=False, return_tensors="pt").input_ids
@@ -130,7 +150,9 @@ def test_texts_as_openrlhf_sends_them_get_the_score_of_plain_transformers(reward
     with torch.no_grad():
         expected = model(input_ids=ids).logits.item()
     with serving(create_api({}, load_reward(str(reward_model), precision="fp32").opened.judge)) as address:
-        answer = httpx.post(f"{address}/get_reward", json={"query": [text], "prompts": ["Hi"], "labels": [""]}, timeout=60).json()
+        answer = httpx.post(
+            f"{address}/get_reward", json={"query": [text], "prompts": ["Hi"], "labels": [""]}, timeout=60
+        ).json()
     assert answer["rewards"] == [pytest.approx(expected, abs=1e-5)]
 
 

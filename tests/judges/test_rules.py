@@ -63,12 +63,18 @@ def test_the_other_rules() -> None:
     assert rules.matches(QUESTION, one, pattern="sh.rt") == 1 and rules.matches(QUESTION, one, pattern="^short") == 0
     assert rules.finished(QUESTION, one) == 0 and rules.finished(QUESTION, Response("x")) == 1
     for text, right in (('{"a": 1}', 1), ('```json\n{"a": 1}\n```', 1), ("[1]", 0), ('{"a": 1} thanks', 0), ("", 0)):
-        assert rules.json_object(QUESTION, Response(text)) == rules.json_object(QUESTION, Response(f"<think>{{}}</think>\n{text}")) == right
+        assert (
+            rules.json_object(QUESTION, Response(text))
+            == rules.json_object(QUESTION, Response(f"<think>{{}}</think>\n{text}"))
+            == right
+        )
     assert rules.json_object(QUESTION, Response('<think>{"a": 1}')) == 0, "only thoughts"
 
 
 def test_a_users_function_by_file_and_by_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "own_rule.py").write_text("def shout(example, response, times=1):\n    return times * response.text.count('!')\n")
+    (tmp_path / "own_rule.py").write_text(
+        "def shout(example, response, times=1):\n    return times * response.text.count('!')\n"
+    )
     monkeypatch.chdir(tmp_path)
     for word in ("own_rule.py:shout", "own_rule:shout", f"{tmp_path}/own_rule.py:shout"):
         assert rules.is_rule(word)
@@ -90,7 +96,9 @@ def test_a_file_with_a_dataclass(tmp_path: Path) -> None:
 
 def test_what_is_a_rule_and_what_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert rules.is_rule("length") and not any(map(rules.is_rule, ("runs/reward/final", "owner/model", "smollm2", "http://x/y")))
+    assert rules.is_rule("length") and not any(
+        map(rules.is_rule, ("runs/reward/final", "owner/model", "smollm2", "http://x/y"))
+    )
     (tmp_path / "length").mkdir()
     assert not rules.is_rule("length"), "a folder of that name is a model"
 

@@ -17,7 +17,9 @@ from preftune.judges.selection import PAIRINGS, best_of_n_kl_bound, best_of_n_va
 
 def record(*scores, name="a", texts=None) -> Example:
     texts = texts or [f"{name}{i}" for i in range(len(scores))]
-    return Example("p", tuple(Response(t, score=s, rank=9) for t, s in zip(texts, scores, strict=True)), id=name, where=f"f:{name}")
+    return Example(
+        "p", tuple(Response(t, score=s, rank=9) for t, s in zip(texts, scores, strict=True)), id=name, where=f"f:{name}"
+    )
 
 
 FILE = [record(0.1, 0.9, 0.9, name="a"), record(3.0, 2.0, 1.0, name="b"), record(-1.0, -2.0, -3.0, name="c")]
@@ -34,7 +36,9 @@ def test_best_top_threshold_and_the_global_share() -> None:
     assert texts(found) == [["a1", "a2"], ["b0", "b1", "b2"]] and found.prompts_without == 1
     assert found.before.mean() == pytest.approx(np.mean([0.1, 0.9, 0.9, 3, 2, 1, -1, -2, -3])) and len(found.after) == 5
     assert texts(selection.raft(FILE, 1 / 3)) == [["b0", "b1", "b2"]]
-    assert all(r.rank is None for e in found.examples for r in e.responses), "a rank among responses that are gone says nothing"
+    assert all(r.rank is None for e in found.examples for r in e.responses), (
+        "a rank among responses that are gone says nothing"
+    )
 
 
 def test_rejection_takes_equal_texts_once_and_hangs_on_seed_and_record_alone() -> None:
@@ -50,8 +54,13 @@ def test_pairs_of_eight(how: str, meetings: int) -> None:
     """Methods G.5."""
     found = selection.pairs([record(*map(float, range(8)))], how)
     assert len(found.examples) == meetings and len({e.id for e in found.examples}) == meetings
-    assert all(e.responses[0].score > e.responses[1].score and [r.rank for r in e.responses] == [1, 2] for e in found.examples)
-    assert not selection.pairs([record(1.0, 1.0, 1.0)], how).examples and selection.pairs([record(1.0)], how).prompts_without == 1
+    assert all(
+        e.responses[0].score > e.responses[1].score and [r.rank for r in e.responses] == [1, 2] for e in found.examples
+    )
+    assert (
+        not selection.pairs([record(1.0, 1.0, 1.0)], how).examples
+        and selection.pairs([record(1.0)], how).prompts_without == 1
+    )
 
 
 def test_the_winner_of_a_tournament_is_the_best_and_meets_all_comers() -> None:
@@ -93,7 +102,9 @@ def test_a_file_without_scores_is_named_and_so_is_a_score_that_is_no_number() ->
         selection.choose([record({"helpful": 1.0})], selection.best)
     with pytest.raises(UserError, match="no response has a score for 'safe'"):
         selection.choose([record({"helpful": 1.0})], selection.best, by="safe")
-    assert texts(selection.choose([record({"helpful": 1.0}, {"helpful": 2.0})], selection.best, by="helpful")) == [["a1"]]
+    assert texts(selection.choose([record({"helpful": 1.0}, {"helpful": 2.0})], selection.best, by="helpful")) == [
+        ["a1"]
+    ]
 
 
 def test_a_prompt_s_only_pair_keeps_its_id() -> None:
@@ -131,7 +142,9 @@ def test_the_most_frequent_answer_wins_and_unclear_ones_have_no_vote() -> None:
     assert kept(record) == "#### 7", "the first response with the answer"
     assert kept(record, weighted=True) == "the answer is 5", "0.9 against 0.2 + 0.3"
     selected = vote([record])
-    assert selected.before.tolist() == pytest.approx([0, 1 / 3, 2 / 3, 2 / 3]) and selected.after.tolist() == pytest.approx([2 / 3])
+    assert selected.before.tolist() == pytest.approx(
+        [0, 1 / 3, 2 / 3, 2 / 3]
+    ) and selected.after.tolist() == pytest.approx([2 / 3])
 
 
 def test_equal_scores_are_a_majority_vote_and_ties_go_to_the_first() -> None:
@@ -149,14 +162,27 @@ def test_hand_worked_numbers() -> None:
     """Methods G.1."""
     assert best_of_n_value([1, 2, 3, 4], [1, 2, 3, 4], 2) == pytest.approx(10 / 3)
     assert best_of_n_value([0.1, 0.9, 0.5, 0.3], [0, 2, 1, 3], 2) == pytest.approx(1.833333, abs=1e-6)
-    told = {1: 0, 2: 0.193147, 4: 0.636294, 8: 1.204442, 16: 1.835089, 64: 3.174508, 128: 3.859843, 1000: 5.908755, 60_000: 10.002117}
+    told = {
+        1: 0,
+        2: 0.193147,
+        4: 0.636294,
+        8: 1.204442,
+        16: 1.835089,
+        64: 3.174508,
+        128: 3.859843,
+        1000: 5.908755,
+        60_000: 10.002117,
+    }
     assert {n: best_of_n_kl_bound(n) for n in told} == pytest.approx(told, abs=1e-6)
 
 
 @pytest.mark.parametrize("n", [2, 4, 16])
 def test_the_kl_reaches_its_bound_where_all_scores_differ(n: int) -> None:
     """Of so many equally likely responses, the best of n is the i-th with probability (i / count)^n - ((i - 1) / count)^n."""
-    few, many = (float((best * np.log(best * len(best))).sum()) for best in (np.diff((np.arange(c + 1) / c) ** n) for c in (2, 100_000)))
+    few, many = (
+        float((best * np.log(best * len(best))).sum())
+        for best in (np.diff((np.arange(c + 1) / c) ** n) for c in (2, 100_000))
+    )
     assert few < many <= best_of_n_kl_bound(n) == pytest.approx(many, abs=1e-3)
 
 

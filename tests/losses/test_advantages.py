@@ -14,7 +14,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from preftune.losses.advantages import gae, group_relative, k_step, leave_one_out, moments, process_relative, reward_to_go, whiten
+from preftune.losses.advantages import (
+    gae,
+    group_relative,
+    k_step,
+    leave_one_out,
+    moments,
+    process_relative,
+    reward_to_go,
+    whiten,
+)
 from preftune.losses.token_rewards import placed, shaped
 from preftune.methods.advantages import RolloutTensors, group_baseline
 from tests.losses.exact import t
@@ -40,7 +49,9 @@ def rows(seed: int, holes: bool = False) -> tuple[Tensor, Tensor, Tensor]:
     return rewards, values, torch.from_numpy(mask)
 
 
-def by_definition(rewards: Tensor, values: Tensor, mask: Tensor, sums: Callable[[list[float], list[float], int], float]) -> Tensor:
+def by_definition(
+    rewards: Tensor, values: Tensor, mask: Tensor, sums: Callable[[list[float], list[float], int], float]
+) -> Tensor:
     """`sums`(rewards, values, t) for each token t of each response's valid tokens, put back where they stood; both lists end in zeros."""
     found = torch.zeros_like(values)
     for row in range(len(mask)):
@@ -67,7 +78,9 @@ def k_step_sum(k: int, gamma: float) -> Callable[[list[float], list[float], int]
 
 
 @pytest.mark.parametrize(
-    "lam, wanted", [(0.95, [0.451, 0.58, 0.4]), (1.0, [0.5, 0.6, 0.4]), (0.0, [-0.1, 0.2, 0.4])], ids=["usual", "return - V", "delta"]
+    "lam, wanted",
+    [(0.95, [0.451, 0.58, 0.4]), (1.0, [0.5, 0.6, 0.4]), (0.0, [-0.1, 0.2, 0.4])],
+    ids=["usual", "return - V", "delta"],
 )
 def test_gae_by_hand(lam: float, wanted: list[float]) -> None:
     rewards, values = t(HAND[0]), t(HAND[1])
@@ -79,7 +92,9 @@ def test_gae_by_hand(lam: float, wanted: list[float]) -> None:
         torch.testing.assert_close(gae(rewards, values, all_of(values))[0], found)  # the default
 
 
-@pytest.mark.parametrize("k, wanted", [(1, [-0.1, 0.2, 0.4]), (2, [0.1, 0.6, 0.4]), (3, [0.5, 0.6, 0.4]), (99, [0.5, 0.6, 0.4])])
+@pytest.mark.parametrize(
+    "k, wanted", [(1, [-0.1, 0.2, 0.4]), (2, [0.1, 0.6, 0.4]), (3, [0.5, 0.6, 0.4]), (99, [0.5, 0.6, 0.4])]
+)
 def test_k_step_by_hand(k: int, wanted: list[float]) -> None:
     found, returns = k_step(t(HAND[0]), t(HAND[1]), all_of(t(HAND[0])), k)
     assert found[0].tolist() == pytest.approx(wanted, abs=1e-12)
@@ -88,7 +103,9 @@ def test_k_step_by_hand(k: int, wanted: list[float]) -> None:
 
 def test_gae_with_a_discount_by_hand() -> None:
     rewards, values = t([-0.1, 0.2, 0.7]), t(HAND[1])
-    assert gae(rewards, values, all_of(values), 0.9, 0.5)[0][0].tolist() == pytest.approx([-0.06675, 0.385, 0.1], abs=1e-12)
+    assert gae(rewards, values, all_of(values), 0.9, 0.5)[0][0].tolist() == pytest.approx(
+        [-0.06675, 0.385, 0.1], abs=1e-12
+    )
 
 
 @given(SEEDS, st.floats(0, 1), st.floats(0, 1), st.booleans())
@@ -154,7 +171,11 @@ def test_gae_steps_over_masked_tokens_inside_a_response(seed: int) -> None:
 def test_no_advantage_carries_a_gradient() -> None:
     rewards, values, mask = t([0.0, 1.0]).requires_grad_(), t([0.3, 0.2]).requires_grad_(), torch.ones(1, 2).bool()
     found = [*gae(rewards, values, mask), *k_step(rewards, values, mask, 1), reward_to_go(rewards, mask)]
-    found += [group_relative(rewards, mask), leave_one_out(rewards, mask), process_relative(rewards[None], mask[None], mask[None])]
+    found += [
+        group_relative(rewards, mask),
+        leave_one_out(rewards, mask),
+        process_relative(rewards[None], mask[None], mask[None]),
+    ]
     assert not any(one.requires_grad for one in found)
 
 
@@ -164,7 +185,9 @@ def test_no_advantage_carries_a_gradient() -> None:
 def test_reinforce_plus_plus_by_hand() -> None:
     """R = (1, 0), beta .5, token KL (.1, .2, .3) and (0, .1): returns, and whitened over both responses."""
     mask, divergence = t([1, 1, 1], [1, 1, 0]).bool(), t([0.1, 0.2, 0.3], [0.0, 0.1, NAN])
-    returns = reward_to_go(shaped(placed(t(1.0, 0.0), mask.sum(1), 3), divergence, t([0.0] * 3, [0.0] * 3), mask, 0.5), mask)
+    returns = reward_to_go(
+        shaped(placed(t(1.0, 0.0), mask.sum(1), 3), divergence, t([0.0] * 3, [0.0] * 3), mask, 0.5), mask
+    )
     assert returns[mask].tolist() == pytest.approx([0.70, 0.75, 0.85, -0.05, -0.05])
     assert returns[mask].mean().item() == pytest.approx(0.44)
     assert whiten(returns, mask)[mask].tolist() == pytest.approx([0.5771, 0.6880, 0.9100, -1.0875, -1.0875], abs=1e-4)
@@ -242,7 +265,10 @@ def test_group_relative_is_a_loop_over_groups(seed: int, scale: Any) -> None:
         rated = [x for x, is_there in zip(group, there) if is_there and not math.isnan(x)]
         over = {"group": rated, "batch": everything, "none": []}[scale]
         divisor = 1.0 if scale == "none" else (np.std(over, ddof=1) if len(over) > 1 else 0.0) + 1e-4
-        wanted = [(x - np.mean(rated)) / divisor if is_there and not math.isnan(x) else 0.0 for x, is_there in zip(group, there)]
+        wanted = [
+            (x - np.mean(rated)) / divisor if is_there and not math.isnan(x) else 0.0
+            for x, is_there in zip(group, there)
+        ]
         assert mine == pytest.approx(wanted, abs=1e-9)
 
 
@@ -263,8 +289,15 @@ def test_leave_one_out_is_a_loop_over_the_others(seed: int) -> None:
 def test_equal_scores_give_exactly_0(score: float, dtype: torch.dtype) -> None:
     """A mean of equal numbers need not be the number: (.1 + .1 + .1) / 3 is not .1."""
     scores = torch.full((1, 3), score, dtype=dtype)
-    for present in (all_of(scores), torch.tensor([[True, False, True]]), torch.tensor([[False, True, False]]), ~all_of(scores)):
-        found = [group_relative(scores, present, scale) for scale in ("group", "batch", "none")] + [leave_one_out(scores, present)]
+    for present in (
+        all_of(scores),
+        torch.tensor([[True, False, True]]),
+        torch.tensor([[False, True, False]]),
+        ~all_of(scores),
+    ):
+        found = [group_relative(scores, present, scale) for scale in ("group", "batch", "none")] + [
+            leave_one_out(scores, present)
+        ]
         assert all((one == 0).all() for one in found)
 
 
@@ -286,7 +319,9 @@ def test_no_shuffle_mixes_groups(seed: int) -> None:
     prompts, within = torch.randperm(len(scores), generator=mix), torch.randperm(scores.shape[1], generator=mix)
     for relative in (group_relative, leave_one_out, lambda s, p: group_relative(s, p, "none")):
         found = relative(scores, present)
-        torch.testing.assert_close(relative(scores[prompts][:, within], present[prompts][:, within]), found[prompts][:, within])
+        torch.testing.assert_close(
+            relative(scores[prompts][:, within], present[prompts][:, within]), found[prompts][:, within]
+        )
         torch.testing.assert_close(torch.cat([relative(s[None], p[None]) for s, p in zip(scores, present)]), found)
 
 
@@ -335,7 +370,11 @@ def test_process_rewards_are_a_loop_over_steps(seed: int) -> None:
         deviation = np.std(worth, ddof=1) if len(worth) > 1 else 0.0
         for n in range(shape[1]):
             for at in range(shape[2]):
-                later = [(rewards[g, n, end] - np.mean(worth)) / (deviation + 0.01) for m, end in steps if m == n and end >= at]
+                later = [
+                    (rewards[g, n, end] - np.mean(worth)) / (deviation + 0.01)
+                    for m, end in steps
+                    if m == n and end >= at
+                ]
                 assert found[g, n, at].item() == pytest.approx(sum(later) if mask[g, n, at] else 0.0, abs=1e-9)
 
 
@@ -343,7 +382,12 @@ def test_reinforce_with_a_baseline_keeps_how_far_scores_are_apart() -> None:
     """Scores 1 and 0, and 10 and 0: less their means 0.5 and 5, then divided by one deviation of all tokens (arXiv:2501.03262)."""
     one = torch.ones(4, 1, dtype=torch.float64)
     rollout = RolloutTensors(
-        torch.tensor([[1.0, 0.0], [10.0, 0.0]], dtype=torch.float64), one.view(2, 2), one.bool(), 0 * one, one.bool(), 0 * one
+        torch.tensor([[1.0, 0.0], [10.0, 0.0]], dtype=torch.float64),
+        one.view(2, 2),
+        one.bool(),
+        0 * one,
+        one.bool(),
+        0 * one,
     )
     found, _ = group_baseline(rollout, SimpleNamespace(kl_loss="reward"), 0.0)
     expected = np.array([0.5, -0.5, 5, -5]) / np.std([0.5, -0.5, 5, -5], ddof=1)

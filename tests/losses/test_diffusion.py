@@ -20,7 +20,9 @@ def test_worked_numbers() -> None:
 
 def test_the_first_loss_is_ln_2_for_any_errors() -> None:
     chosen, rejected = torch.rand(2, 7)
-    assert torch.allclose(diffusion_dpo(dpo_margin(chosen, rejected, chosen, rejected, 5000.0)), torch.tensor(math.log(2)))
+    assert torch.allclose(
+        diffusion_dpo(dpo_margin(chosen, rejected, chosen, rejected, 5000.0)), torch.tensor(math.log(2))
+    )
 
 
 def test_swapping_the_pair_negates_the_margin() -> None:
@@ -47,6 +49,12 @@ def test_noise_and_target_are_those_of_diffusers(kind: str) -> None:
 
 def test_a_flow_leads_from_noise_to_the_image() -> None:
     """One Euler step with the exact target ends at the clean image, from any noise level."""
-    clean, noise, strength = torch.randn(3, 3, 4, 4), torch.randn(3, 3, 4, 4), torch.tensor([0.2, 0.5, 1.0]).view(-1, 1, 1, 1)
+    clean, noise, strength = (
+        torch.randn(3, 3, 4, 4),
+        torch.randn(3, 3, 4, 4),
+        torch.tensor([0.2, 0.5, 1.0]).view(-1, 1, 1, 1),
+    )
     there = noisy(clean, noise, 1 - strength, strength)
-    assert torch.allclose(there - strength * target("flow_prediction", clean, noise, 1 - strength, strength), clean, atol=1e-6)
+    assert torch.allclose(
+        there - strength * target("flow_prediction", clean, noise, 1 - strength, strength), clean, atol=1e-6
+    )

@@ -88,7 +88,9 @@ def test_the_sampled_reward_is_the_reverse_kl_on_average() -> None:
 def test_the_divergence_that_is_shown_is_the_mean_over_the_tokens_that_are_learned() -> None:
     """Of three tokens the last is in a response without weight: (1 + 2) / 2."""
     record = replace(tiny.record(2, (2, 1)), weights=np.array([1.0, 0.0]))
-    out = Outputs(token_logprobs=torch.zeros(3), entropy=torch.zeros(3), divergence=torch.tensor([1.0, 2.0, 6.0]), coefficients={})
+    out = Outputs(
+        token_logprobs=torch.zeros(3), entropy=torch.zeros(3), divergence=torch.tensor([1.0, 2.0, 6.0]), coefficients={}
+    )
     loss = lambda log_ratio, *_: (log_ratio, log_ratio > 0)
     _, metrics = policy_loss(loss, out, collate([record]), SimpleNamespace(importance_cap=None, entropy=0.0))
     assert [one.item() for one in metrics["divergence"]] == [3, 2]

@@ -43,9 +43,14 @@ def over_pairs(
     return mean_over_pairs(losses, preference).mean(), metrics
 
 
-def row(name: str, logps: list[list[float]], reference: list[float] | None = None, **options: Any) -> tuple[Tensor, Metrics, Tensor]:
+def row(
+    name: str, logps: list[list[float]], reference: list[float] | None = None, **options: Any
+) -> tuple[Tensor, Metrics, Tensor]:
     """Loss, metrics and the gradient of each token of one record, its responses best first, under a method of the table."""
-    method, tokens = find(name), torch.tensor([x for one in logps for x in one], dtype=torch.float64, requires_grad=True)
+    method, tokens = (
+        find(name),
+        torch.tensor([x for one in logps for x in one], dtype=torch.float64, requires_grad=True),
+    )
     batch = collate([tiny.record(2, tuple(len(one) for one in logps))], reduction=method.loss.reduction)
     out = Outputs(token_logprobs=tokens, reference_logprobs=None if reference is None else t(reference))
     loss, metrics = method.loss(out, batch, method.options(**options))
@@ -95,7 +100,14 @@ def test_dpo_by_hand() -> None:
     loss.backward()
     assert loss.item() == pytest.approx(math.log(1 + math.exp(-0.15)), abs=1e-12)
     torch.testing.assert_close(logp.grad, t([-0.0462570, 0.0462570]), atol=1e-7, rtol=0)
-    wanted = {"accuracy": 1, "margin": 0.15, "chosen_reward": 0.1, "rejected_reward": -0.05, "logp_chosen": -3, "logp_rejected": -5}
+    wanted = {
+        "accuracy": 1,
+        "margin": 0.15,
+        "chosen_reward": 0.1,
+        "rejected_reward": -0.05,
+        "logp_chosen": -3,
+        "logp_rejected": -5,
+    }
     assert {name: mean(metrics, name) for name in metrics} == pytest.approx(wanted)
 
 
@@ -140,7 +152,9 @@ def test_a_prompts_pairs_share_its_weight_and_soft_pairs_count_both_ways(pair_lo
                     total, count = total + share * lose(i, j) + (1 - share) * lose(j, i), count + 1
         expected.append(total / count if count else 0.0)
     logp = t(values, values)
-    assert over_pairs(logp, torch.zeros_like(logp), 0.3, pair_loss, preference)[0].item() == pytest.approx(np.mean(expected), abs=1e-9)
+    assert over_pairs(logp, torch.zeros_like(logp), 0.3, pair_loss, preference)[0].item() == pytest.approx(
+        np.mean(expected), abs=1e-9
+    )
 
 
 def test_the_chosen_logp_is_that_of_responses_nobody_beats() -> None:
@@ -220,7 +234,9 @@ def test_cdpo_is_least_at_the_odds_of_its_labels(epsilon: float) -> None:
 def test_robust_dpo_is_unbiased_under_flips(gap: float, epsilon: float) -> None:
     """(1 - e) R(D) + e R(-D) = L(D), for the loss and so for its gradient."""
     chosen, rejected = t(gap), t(0.0)
-    seen = (1 - epsilon) * robust_dpo(chosen, rejected, 1.0, epsilon) + epsilon * robust_dpo(rejected, chosen, 1.0, epsilon)
+    seen = (1 - epsilon) * robust_dpo(chosen, rejected, 1.0, epsilon) + epsilon * robust_dpo(
+        rejected, chosen, 1.0, epsilon
+    )
     assert seen.item() == pytest.approx(dpo(chosen, rejected, 1.0).item(), abs=1e-9, rel=1e-9)
 
 
@@ -240,7 +256,9 @@ def test_a_loss_of_means_does_not_know_the_length(name: str) -> None:
     logps, reference = THREE_AND_TWO
     twice = [one + one for one in logps]
     given_reference = (reference, [2 * r for r in reference]) if name in COMPARED else (None, None)
-    assert row(name, twice, given_reference[1])[0].item() == pytest.approx(row(name, logps, given_reference[0])[0].item(), abs=1e-12)
+    assert row(name, twice, given_reference[1])[0].item() == pytest.approx(
+        row(name, logps, given_reference[0])[0].item(), abs=1e-12
+    )
 
 
 # ---------------------------------------------------------------- without a reference, E.3
@@ -266,7 +284,9 @@ def test_without_its_reference_a_row_needs_none_and_a_config_that_names_one_is_r
     shared = {"model": "m", "data": "d", "output": "o"}
     kind(**shared, reference="other", method={"reference_free": False})
     for word in ({"reference": "other"}, {"cache_reference": True}):
-        with pytest.raises(ValidationError, match="has no effect: with these settings the method uses no reference model"):
+        with pytest.raises(
+            ValidationError, match="has no effect: with these settings the method uses no reference model"
+        ):
             kind(**shared, **word, method={"reference_free": True})
 
 
@@ -286,7 +306,9 @@ def test_divergences_against_the_derivatives_of_their_f(u: float, alpha: float) 
 @given(VALUE)
 def test_alpha_lies_between_reverse_and_forward(u: float) -> None:
     assert divergence(t(u), "alpha", 1e-9).item() == pytest.approx(u, abs=1e-6)
-    assert divergence(t(u), "alpha", 1 - 1e-9).item() == pytest.approx(divergence(t(u), "forward_kl").item(), rel=1e-6, abs=1e-6)
+    assert divergence(t(u), "alpha", 1 - 1e-9).item() == pytest.approx(
+        divergence(t(u), "forward_kl").item(), rel=1e-6, abs=1e-6
+    )
 
 
 @pytest.mark.parametrize("kind", ["reverse_kl", "forward_kl", "js", "alpha"])
@@ -355,9 +377,15 @@ def test_one_token_and_none_beside_it_give_numbers(name: str) -> None:
     tokenized = [tiny.record(2, (1, 1), seed=1), tiny.record(2, (1, 2, 3), seed=2)]
     batch = collate(tokenized, reduction=method.loss.reduction)
     tokens = torch.full((8,), -0.5, requires_grad=True)
-    loss, metrics = method.loss(Outputs(token_logprobs=tokens, reference_logprobs=torch.zeros(2, 3)), batch, method.options())
+    loss, metrics = method.loss(
+        Outputs(token_logprobs=tokens, reference_logprobs=torch.zeros(2, 3)), batch, method.options()
+    )
     loss.backward()
-    assert loss.isfinite() and tokens.grad.isfinite().all() and all(x.isfinite() for pair in metrics.values() for x in pair)
+    assert (
+        loss.isfinite()
+        and tokens.grad.isfinite().all()
+        and all(x.isfinite() for pair in metrics.values() for x in pair)
+    )
 
 
 def test_cpo_is_dpo_without_a_reference_plus_imitation_and_slic_its_hinge() -> None:
@@ -401,7 +429,9 @@ def test_differences_of_long_responses_survive_single_precision() -> None:
     tokens[0] = -2.375
     exact = np.array([tokens[:n].double().sum().item() - 1e-3, tokens[n:].double().sum().item()])
     _, metrics = method.loss(
-        Outputs(token_logprobs=tokens, reference_logprobs=torch.from_numpy(exact)[None]), batch, method.options(beta=1.0)
+        Outputs(token_logprobs=tokens, reference_logprobs=torch.from_numpy(exact)[None]),
+        batch,
+        method.options(beta=1.0),
     )
     assert mean(metrics, "margin") == pytest.approx(1e-3, abs=1e-9)
 
@@ -443,7 +473,9 @@ def test_options_that_would_do_nothing_are_refused(name: str, options: dict[str,
 
 
 def test_an_option_is_where_its_loss_reads_it() -> None:
-    has = lambda option: {name for name, method in METHODS.items() if name in FAMILY and option in method.options.model_fields}
+    has = lambda option: {
+        name for name, method in METHODS.items() if name in FAMILY and option in method.options.model_fields
+    }
     assert has("epsilon") == {"cdpo", "dpo_robust"}
     assert has("f_divergence") == has("alpha") == {"dpo", "dpo_hinge", "cdpo", "dpo_robust"}
     assert has("label_smoothing") == set()
@@ -477,5 +509,7 @@ def test_no_name_of_others_is_one_of_ours() -> None:
 @pytest.mark.parametrize("page", ["docs/dpo.md", "docs/zh/dpo.md"])
 def test_the_pair_that_the_page_about_beta_works_out(page: str) -> None:
     text = (Path(__file__).parents[2] / page).read_text(encoding="utf-8").replace("−", "-")
-    better, worse = (torch.tensor(float(now) - float(before)) for before, now in re.findall(r"\| (-[\d.]+) \| (-[\d.]+) \|", text))
+    better, worse = (
+        torch.tensor(float(now) - float(before)) for before, now in re.findall(r"\| (-[\d.]+) \| (-[\d.]+) \|", text)
+    )
     assert f"= {better - worse:g}$" in text and f"= {dpo(better, worse, beta=0.1):.3f}$" in text

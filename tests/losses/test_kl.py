@@ -68,7 +68,13 @@ def test_estimators_by_hand(kind: str, values: list[float], mean: float, gradien
 
 def test_the_gradient_of_a_token_by_hand() -> None:
     """1 - exp(-r) = -.6 under k3, and r = -.470004 where k3 is weighed by the ratio or r by the log-probability."""
-    for kind, wanted in [("k3", -0.6), ("k3_is", -0.470004), ("k1_weighted", -0.470004), ("k2", -0.470004), ("k1", 1.0)]:
+    for kind, wanted in [
+        ("k3", -0.6),
+        ("k3_is", -0.470004),
+        ("k1_weighted", -0.470004),
+        ("k2", -0.470004),
+        ("k1", 1.0),
+    ]:
         logp = POLICY.clone().requires_grad_()
         kl_estimate(logp, REFERENCE, kind)[0].backward()  # type: ignore[arg-type]
         assert logp.grad is not None and logp.grad.tolist() == pytest.approx([wanted, 0], abs=1e-6)
@@ -122,13 +128,21 @@ def test_the_penalty_in_the_reward_has_the_same_sign(words: tuple[list[float], .
     logits, reference = t(*words[0]).requires_grad_(), log_softmax(words[1])
     logp = logits.log_softmax(0)
     old = logp.detach()
-    rewards = shaped(torch.zeros(len(old), 1).double(), old[:, None], reference[:, None], torch.ones(len(old), 1).bool(), beta)[:, 0]
-    close(slope((old.exp() * reinforce(logp, rewards)).sum(), logits), beta * slope(divergence(logp, reference), logits))
+    rewards = shaped(
+        torch.zeros(len(old), 1).double(), old[:, None], reference[:, None], torch.ones(len(old), 1).bool(), beta
+    )[:, 0]
+    close(
+        slope((old.exp() * reinforce(logp, rewards)).sum(), logits), beta * slope(divergence(logp, reference), logits)
+    )
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_only_the_policy_has_a_gradient(kind: Any) -> None:
-    logp, reference, old = POLICY.clone().requires_grad_(), REFERENCE.clone().requires_grad_(), t(0.4, 0.6).log().requires_grad_()
+    logp, reference, old = (
+        POLICY.clone().requires_grad_(),
+        REFERENCE.clone().requires_grad_(),
+        t(0.4, 0.6).log().requires_grad_(),
+    )
     kl_estimate(logp, reference, kind, old).sum().backward()
     assert logp.grad is not None and reference.grad is None and old.grad is None
 
@@ -137,7 +151,12 @@ def test_only_the_policy_has_a_gradient(kind: Any) -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_far_from_the_reference_numbers_stay_finite(kind: Any, dtype: torch.dtype) -> None:
     logp = torch.tensor([-1e4, 0.0, -500.0, -1.0], dtype=dtype, requires_grad=True)
-    found = kl_estimate(logp, torch.tensor([0.0, -1e4, -1.0, -1.0], dtype=dtype), kind, torch.tensor([0.0, -1e4, -1.0, -1.0], dtype=dtype))
+    found = kl_estimate(
+        logp,
+        torch.tensor([0.0, -1e4, -1.0, -1.0], dtype=dtype),
+        kind,
+        torch.tensor([0.0, -1e4, -1.0, -1.0], dtype=dtype),
+    )
     found.sum().backward()
     assert found.isfinite().all() and logp.grad is not None and logp.grad.isfinite().all()
     if kind.startswith("k3"):
@@ -159,14 +178,17 @@ def test_an_estimator_that_is_not_known_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    "kl, wanted", [(12, 1.00512), (6, 1.0), (0, 1 - 0.2 * 0.0256), (6.6, 1 + 0.1 * 0.0256), (5.4, 1 - 0.1 * 0.0256), (1e9, 1.00512)]
+    "kl, wanted",
+    [(12, 1.00512), (6, 1.0), (0, 1 - 0.2 * 0.0256), (6.6, 1 + 0.1 * 0.0256), (5.4, 1 - 0.1 * 0.0256), (1e9, 1.00512)],
 )
 def test_the_reference_coefficient_by_hand(kl: float, wanted: float) -> None:
     """Target 6, 256 episodes, horizon 10,000; the error is held within +-.2."""
     assert reference_coefficient(0.05, kl, 6.0, 256, 10_000) == pytest.approx(0.05 * wanted, rel=1e-12)
 
 
-@pytest.mark.parametrize("kl, wanted", [(0.01, 1), (0, 0.5), (0.0066, 0.5), (0.0067, 1), (0.0149, 1), (0.0151, 2), (1, 2)])
+@pytest.mark.parametrize(
+    "kl, wanted", [(0.01, 1), (0, 0.5), (0.0066, 0.5), (0.0067, 1), (0.0149, 1), (0.0151, 2), (1, 2)]
+)
 def test_the_trust_region_coefficient_by_hand(kl: float, wanted: float) -> None:
     """Target .01: half below .00667, twice above .015."""
     assert trust_region_coefficient(0.3, kl, 0.01) == pytest.approx(0.3 * wanted)

@@ -13,7 +13,9 @@ from preftune.losses.metrics import mean_over
 from preftune.losses.single import negative_log_likelihood
 
 
-@pytest.mark.parametrize("module", [single, pairwise, metrics, advantages, policy_gradient, kl, token_rewards], ids=lambda m: m.__name__)
+@pytest.mark.parametrize(
+    "module", [single, pairwise, metrics, advantages, policy_gradient, kl, token_rewards], ids=lambda m: m.__name__
+)
 def test_the_examples_in_docstrings_are_true(module) -> None:
     result = doctest.testmod(module)
     assert result.failed == 0

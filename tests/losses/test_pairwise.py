@@ -125,7 +125,9 @@ def test_a_margin_is_honoured_and_nothing_overflows(gap: float) -> None:
     loss = reward_pairwise(rewards, ranked(2).float(), torch.ones(1), strength=3 * ranked(2).float())[0]
     loss.backward()
     assert loss.item() == pytest.approx(gap + 3) and rewards.grad.tolist() == [[-1, 1]]
-    right = reward_pairwise(torch.tensor([[gap, 0.0]]), ranked(2).float(), torch.ones(1), strength=torch.full((1, 2, 2), 1e32))[0]
+    right = reward_pairwise(
+        torch.tensor([[gap, 0.0]]), ranked(2).float(), torch.ones(1), strength=torch.full((1, 2, 2), 1e32)
+    )[0]
     assert right.isfinite() and right > 1e31, "a margin beyond the lead is a loss, however large"
 
 
@@ -226,7 +228,13 @@ def test_the_best_constant_is_the_mean_and_loses_the_variance() -> None:
     assert squared_error(torch.full((1, 4), 3.5, dtype=torch.float64), ratings, weight)[0].item() == 2.75
 
 
-@given(st.lists(st.lists(st.tuples(st.floats(-9, 9), st.none() | st.floats(-9, 9)), min_size=3, max_size=3), min_size=1, max_size=4))
+@given(
+    st.lists(
+        st.lists(st.tuples(st.floats(-9, 9), st.none() | st.floats(-9, 9)), min_size=3, max_size=3),
+        min_size=1,
+        max_size=4,
+    )
+)
 def test_against_torch_over_rated_responses_alone(rows: list[list[tuple[float, float | None]]]) -> None:
     rewards = t(*[[r for r, _ in row] for row in rows]).requires_grad_()
     rated = t(*[[NAN if s is None else s for _, s in row] for row in rows])
@@ -308,11 +316,15 @@ def test_the_reward_loss_is_the_sum_or_the_mean_over_stages() -> None:
     weight = torch.full((3,), 1 / 3, dtype=torch.float64)
     assert reward_listwise(values, order, weight)[0].item() == pytest.approx(sum(each) / 3, abs=1e-6)
     each[0] /= 2
-    assert reward_listwise(values, order, weight, mean_over_stages=True)[0].item() == pytest.approx(sum(each) / 3, abs=1e-6)
+    assert reward_listwise(values, order, weight, mean_over_stages=True)[0].item() == pytest.approx(
+        sum(each) / 3, abs=1e-6
+    )
     equal = torch.zeros(1, 4, dtype=torch.float64)
     found = reward_listwise(equal, better([[4, 3, 2, 1]]), torch.ones(1, dtype=torch.float64), mean_over_stages=True)[0]
     assert found.item() == pytest.approx(math.log(24) / 3)
-    nothing = reward_listwise(equal.requires_grad_(), better([[1, 1, 1, 1]]), torch.ones(1, dtype=torch.float64), mean_over_stages=True)[0]
+    nothing = reward_listwise(
+        equal.requires_grad_(), better([[1, 1, 1, 1]]), torch.ones(1, dtype=torch.float64), mean_over_stages=True
+    )[0]
     assert nothing.item() == 0 and not nothing.isnan()
 
 
@@ -320,7 +332,9 @@ def test_the_reward_loss_is_the_sum_or_the_mean_over_stages() -> None:
 def test_against_the_stages_written_out(responses: list[tuple[float, int]], mean: bool) -> None:
     values, ranks = [v for v, _ in responses], [r for _, r in responses]
     stages = [
-        math.log(math.exp(v) + sum(math.exp(w) for w, s in responses if s < r)) - v for v, r in responses if any(s < r for s in ranks)
+        math.log(math.exp(v) + sum(math.exp(w) for w, s in responses if s < r)) - v
+        for v, r in responses
+        if any(s < r for s in ranks)
     ]
     expected = sum(stages) / (max(len(stages), 1) if mean else 1)
     order, one = better([[float(r) for r in ranks]]), torch.ones(1, dtype=torch.float64)

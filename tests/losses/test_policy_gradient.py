@@ -73,7 +73,9 @@ def test_the_upper_bound_may_lie_higher() -> None:
     assert clipped(log_ratio, advantage, 0.4)[0].tolist() == pytest.approx([-1.25, -1.3, 0.7])  # one number is both
 
 
-@pytest.mark.parametrize("ratio, loss, gradient, was", [(2.9, 2.9, 2.9, False), (5, 3, 0, True), (0.5, 0.8, 0, True), (1, 1, 1, False)])
+@pytest.mark.parametrize(
+    "ratio, loss, gradient, was", [(2.9, 2.9, 2.9, False), (5, 3, 0, True), (0.5, 0.8, 0, True), (1, 1, 1, False)]
+)
 def test_the_dual_clip_by_hand(ratio: float, loss: float, gradient: float, was: bool) -> None:
     """c = 3 and A = -1: the loss is at most 3; with A > 0 nothing changes."""
     assert one(LOSSES["dual clip"], ratio, -1) == pytest.approx((loss, gradient))
@@ -81,7 +83,11 @@ def test_the_dual_clip_by_hand(ratio: float, loss: float, gradient: float, was: 
     assert one(LOSSES["dual clip"], ratio, 1) == one(LOSSES["clipped"], ratio, 1)
 
 
-@given(st.lists(st.tuples(st.floats(0.3, 6), st.floats(-2, 2)), min_size=1, max_size=6), st.floats(0.01, 0.9), st.floats(0.01, 2))
+@given(
+    st.lists(st.tuples(st.floats(0.3, 6), st.floats(-2, 2)), min_size=1, max_size=6),
+    st.floats(0.01, 0.9),
+    st.floats(0.01, 2),
+)
 def test_clipped_is_its_definition(tokens: list[tuple[float, float]], low: float, high: float) -> None:
     ratio, advantage = t(*[r for r, _ in tokens]), t(*[a for _, a in tokens])
     losses, was = clipped(ratio.log(), advantage, low, high)

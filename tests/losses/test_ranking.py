@@ -146,7 +146,8 @@ def test_listwise_dpo_of_two_is_dpo(values: list[tuple[float, float]], beta: flo
 def test_listwise_dpo_is_a_distribution_over_orders() -> None:
     logp, reference = t([-3.0, -1.0, -7.0, -2.0]), t([-2.0, -2.0, -4.0, -6.0])
     chances = [
-        math.exp(-listwise_dpo(ranked(logp, t(list(order))), reference, 0.4)[0].item()) for order in itertools.permutations(range(4))
+        math.exp(-listwise_dpo(ranked(logp, t(list(order))), reference, 0.4)[0].item())
+        for order in itertools.permutations(range(4))
     ]
     assert sum(chances) == pytest.approx(1)
 
@@ -240,7 +241,10 @@ def records(draw) -> list[Record]:
     found = []
     for _ in range(draw(st.integers(1, 3))):
         n = draw(st.integers(2, 6))
-        scores = [float(x) for x in draw(st.permutations([0, 1, *draw(st.lists(st.integers(0, 3), min_size=n - 2, max_size=n - 2))]))]
+        scores = [
+            float(x)
+            for x in draw(st.permutations([0, 1, *draw(st.lists(st.integers(0, 3), min_size=n - 2, max_size=n - 2))]))
+        ]
         rng = np.random.default_rng(draw(st.integers(0, 10**6)))
         tokens = [-rng.exponential(1.0, draw(st.integers(1, 5))) for _ in range(n)]
         found.append(Record(tokens, scores, [0.75 * x for x in scores]))
@@ -278,7 +282,8 @@ def test_gradients_by_finite_differences(name: str, seed: int) -> None:
         moved[1][g, n] -= step
         if name == "knowpat":
             high, low = (
-                fixed_knowpat(ranked(x, scores, length), mu((logp / length.clamp(min=1)).detach(), length > 0), 0.8) for x in moved
+                fixed_knowpat(ranked(x, scores, length), mu((logp / length.clamp(min=1)).detach(), length > 0), 0.8)
+                for x in moved
             )
         else:
             high, low = (LOSSES[name](ranked(x, scores, length), extra)[0].item() for x in moved)
@@ -292,7 +297,8 @@ def fixed_knowpat(r: Ranked, weights: Tensor, strength: float) -> float:
     for g in range(len(s)):
         stages = [(k, [i for i in range(s.shape[1]) if r.order[g, k, i]]) for k in range(s.shape[1])]
         terms = [
-            weights[g, k].item() * (math.log1p(math.exp(-s[g, k])) + sum(math.log1p(math.exp(s[g, i])) for i in worse) / len(worse))
+            weights[g, k].item()
+            * (math.log1p(math.exp(-s[g, k])) + sum(math.log1p(math.exp(s[g, i])) for i in worse) / len(worse))
             for k, worse in stages
             if worse
         ]
@@ -307,7 +313,10 @@ def test_the_order_in_which_responses_stand_does_not_matter_with_ties(loss: Loss
     for r in many:
         at = data.draw(st.permutations(range(len(r.scores))))
         shuffled.append(Record(*([values[i] for i in at] for values in (r.tokens, r.scores, r.extra))))
-    ours, theirs = (loss(ranked(logp, scores, length), extra)[0].item() for logp, scores, length, extra in map(on_grid, (many, shuffled)))
+    ours, theirs = (
+        loss(ranked(logp, scores, length), extra)[0].item()
+        for logp, scores, length, extra in map(on_grid, (many, shuffled))
+    )
     assert ours == pytest.approx(theirs, rel=1e-9)
 
 

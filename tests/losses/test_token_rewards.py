@@ -22,7 +22,9 @@ NAN = float("nan")
 
 
 @pytest.mark.parametrize(
-    "mode, scores, weights", [("subtract", [2, 1], [1, 1]), ("replace", [2, -1], [1, 1]), ("mask", [2, 2], [1, 0])], ids=lambda x: str(x)
+    "mode, scores, weights",
+    [("subtract", [2, 1], [1, 1]), ("replace", [2, -1], [1, 1]), ("mask", [2, 2], [1, 0])],
+    ids=lambda x: str(x),
 )
 def test_a_missing_end_by_hand(mode: Any, scores: list[float], weights: list[float]) -> None:
     found = missing_end(t([2.0, 2.0]), torch.tensor([[True, False]]), mode)
@@ -39,12 +41,16 @@ def test_finished_responses_are_untouched(mode: Any) -> None:
     given_scores = t([2.0, NAN], [0.0, -1.0])
     scores, weights = missing_end(given_scores, torch.ones(2, 2).bool(), mode, 3.0)
     torch.testing.assert_close(scores, given_scores, equal_nan=True)
-    assert (weights == 1).all() and not missing_end(given_scores.requires_grad_(), torch.zeros(2, 2), mode)[0].requires_grad
+    assert (weights == 1).all() and not missing_end(given_scores.requires_grad_(), torch.zeros(2, 2), mode)[
+        0
+    ].requires_grad
 
 
 def test_an_unscorable_response_that_was_cut() -> None:
     """Only `replace` gives it a score."""
-    found = {mode: missing_end(t([NAN]), torch.tensor([[False]]), mode)[0].item() for mode in ("subtract", "replace", "mask")}
+    found = {
+        mode: missing_end(t([NAN]), torch.tensor([[False]]), mode)[0].item() for mode in ("subtract", "replace", "mask")
+    }
     assert found["replace"] == -1 and np.isnan([found["subtract"], found["mask"]]).all()
     with pytest.raises(ValueError, match="drop"):
         missing_end(t([1.0]), torch.tensor([[False]]), "drop")  # type: ignore[arg-type]
@@ -76,9 +82,14 @@ def test_the_score_is_on_the_last_token_and_never_on_padding() -> None:
 def test_a_score_of_0_is_a_score() -> None:
     """It is placed, and it counts among its group's."""
     assert placed(t(0.0), torch.tensor([2]), 3).tolist() == [[0, 0, 0]]
-    assert placed(t(NAN), torch.tensor([2]), 3).isnan().tolist() == [[False, True, False]]  # and what is missing is not 0
+    assert placed(t(NAN), torch.tensor([2]), 3).isnan().tolist() == [
+        [False, True, False]
+    ]  # and what is missing is not 0
     scores = t([0.0, 1.0])
-    assert leave_one_out(scores, torch.ones(1, 2)).tolist() == [[-1, 1]] and group_relative(scores, torch.ones(1, 2))[0, 0] < 0
+    assert (
+        leave_one_out(scores, torch.ones(1, 2)).tolist() == [[-1, 1]]
+        and group_relative(scores, torch.ones(1, 2))[0, 0] < 0
+    )
 
 
 def test_a_response_longer_than_the_grid_is_refused() -> None:
@@ -101,8 +112,16 @@ def test_shaped_rewards_sum_to_the_score_less_beta_times_the_log_ratio(seed: int
 
 
 def test_without_beta_or_at_the_reference_there_is_the_score_alone() -> None:
-    rewards, old, mask = placed(t(2.0), torch.tensor([2]), 3), t([-1.0, -2.0, -3.0]), torch.tensor([[True, True, False]])
-    assert shaped(rewards, old, old - 1, mask, 0.0).tolist() == shaped(rewards, old, old, mask, 0.3).tolist() == [[0, 2, 0]]
+    rewards, old, mask = (
+        placed(t(2.0), torch.tensor([2]), 3),
+        t([-1.0, -2.0, -3.0]),
+        torch.tensor([[True, True, False]]),
+    )
+    assert (
+        shaped(rewards, old, old - 1, mask, 0.0).tolist()
+        == shaped(rewards, old, old, mask, 0.3).tolist()
+        == [[0, 2, 0]]
+    )
 
 
 def test_shaped_rewards_by_hand_and_without_a_gradient() -> None:
@@ -118,7 +137,9 @@ OFFSETS = [(0, 3), (3, 4), (4, 7), (7, 10), (10, 13), (13, 14), (0, 0)]
 """Tokens of the text above, each with the space before it, and the token that ends the turn, which has no characters."""
 
 
-@pytest.mark.parametrize("end, token", [(4, 1), (14, 5), (13, 4), (12, 4), (11, 4), (10, 3), (1, 0), (0, 0), (99, 5)], ids=lambda x: str(x))
+@pytest.mark.parametrize(
+    "end, token", [(4, 1), (14, 5), (13, 4), (12, 4), (11, 4), (10, 3), (1, 0), (0, 0), (99, 5)], ids=lambda x: str(x)
+)
 def test_a_span_ends_on_the_last_token_that_starts_before_its_end(end: int, token: int) -> None:
     assert segment_end([end], OFFSETS) == [token]
 

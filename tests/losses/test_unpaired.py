@@ -50,8 +50,13 @@ def test_a_baseline_that_is_no_number_is_not_hidden() -> None:
     assert math.isnan(loss_of([1.5, -1.0], [1.0, 0.0], NAN))
 
 
-@given(st.lists(st.tuples(st.floats(-2e3, 2e3), st.sampled_from([1.0, 0.0, NAN])), min_size=1, max_size=6), st.floats(-50, 50))
-def test_it_is_one_minus_the_value_of_the_paper_and_always_finite(rows: list[tuple[float, float]], baseline: float) -> None:
+@given(
+    st.lists(st.tuples(st.floats(-2e3, 2e3), st.sampled_from([1.0, 0.0, NAN])), min_size=1, max_size=6),
+    st.floats(-50, 50),
+)
+def test_it_is_one_minus_the_value_of_the_paper_and_always_finite(
+    rows: list[tuple[float, float]], baseline: float
+) -> None:
     ratios, labels = [list(column) for column in zip(*rows, strict=True)]
     z0, total = max(0.0, baseline), 0.0
     for ratio, label in rows:
@@ -90,5 +95,11 @@ def test_metrics_say_what_each_kind_gained_and_which_records_are_in_order() -> N
     weight = torch.tensor([[0.25, 0.25, 0.25], [0.25, 0.0, 0.0]])
     _, metrics = kto(ratio, torch.zeros_like(ratio), labels, weight, 0.7, 0.5)
     means = {name: (above / below).item() for name, (above, below) in metrics.items()}
-    expected = {"kl": 0.7, "chosen_reward": 0.5, "rejected_reward": -0.25, "accuracy": 1.0, "margin": 0.5 * (2.0 + 5.0) / 2}
+    expected = {
+        "kl": 0.7,
+        "chosen_reward": 0.5,
+        "rejected_reward": -0.25,
+        "accuracy": 1.0,
+        "margin": 0.5 * (2.0 + 5.0) / 2,
+    }
     assert means == pytest.approx(expected)

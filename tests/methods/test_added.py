@@ -17,7 +17,14 @@ from tests import tiny
 from examples import exponential, median
 from tests.training.online import small
 
-SHARED: dict[str, Any] = {"precision": "fp32", "device": "cpu", "threads": 1, "max_steps": 2, "prompts_per_step": 2, "show_responses": 0}
+SHARED: dict[str, Any] = {
+    "precision": "fp32",
+    "device": "cpu",
+    "threads": 1,
+    "max_steps": 2,
+    "prompts_per_step": 2,
+    "show_responses": 0,
+}
 
 
 @pytest.fixture(autouse=True)
@@ -63,7 +70,9 @@ def test_the_median_is_the_baseline() -> None:
     nothing = torch.zeros(6, 2)
     rollout = RolloutTensors(scores, (~scores.isnan()).float(), mask, nothing, nothing.bool(), nothing)
     advantages, _ = median.against_median(rollout, median.MedianSettings(largest=5), 0.0)
-    assert advantages[:, 0].tolist() == advantages[:, 1].tolist() == [-1, 0, 5, 0, 0, 0.5]  # the lower of two is the median
+    assert (
+        advantages[:, 0].tolist() == advantages[:, 1].tolist() == [-1, 0, 5, 0, 0, 0.5]
+    )  # the lower of two is the median
 
 
 def test_a_name_of_the_package_is_refused() -> None:

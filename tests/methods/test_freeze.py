@@ -26,9 +26,15 @@ from tests.training import runs
 
 ROWS = {
     "reward": {"chosen": "yes, {n}", "rejected": "no"},
-    "reward_listwise": {"responses": [{"text": "yes, {n}", "rank": 1}, {"text": "no", "rank": 2}, {"text": "perhaps {n}", "rank": 3}]},
+    "reward_listwise": {
+        "responses": [{"text": "yes, {n}", "rank": 1}, {"text": "no", "rank": 2}, {"text": "perhaps {n}", "rank": 3}]
+    },
     "reward_pointwise": {"responses": [{"text": "yes, {n}", "score": 4}, {"text": "no", "score": 1}]},
-    "reward_process": {"responses": [{"text": "one {n}\ntwo", "steps": [{"text": "one {n}\n", "label": 1}, {"text": "two", "label": -1}]}]},
+    "reward_process": {
+        "responses": [
+            {"text": "one {n}\ntwo", "steps": [{"text": "one {n}\n", "label": 1}, {"text": "two", "label": -1}]}
+        ]
+    },
     "reward_outcome": {"responses": [{"text": "yes, {n}", "label": 1}, {"text": "no", "label": 0}]},
 }
 """A record for each method; {n} is its number."""
@@ -66,7 +72,10 @@ def trained(method: str, features: np.ndarray, judge: Any, **options: Any) -> np
     learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.99), eps=1e-8)
     learner.schedule = Schedule(0.05, 300, floor=0.001)
     made = [
-        replace(judge(n, tiny.record(1, (1, 1), name=f"{n}")), features=(both[:1].astype(np.float32), both[1:].astype(np.float32)))
+        replace(
+            judge(n, tiny.record(1, (1, 1), name=f"{n}")),
+            features=(both[:1].astype(np.float32), both[1:].astype(np.float32)),
+        )
         for n, both in enumerate(features)
     ]
     for step in range(300):
@@ -99,6 +108,9 @@ def test_it_has_defaults_of_its_own_and_says_what_does_not_fit() -> None:
     config = METHODS["reward"].config
     frozen = config.model_validate({**values, "lr": 0.5, "method": {"freeze": True}})
     assert frozen.lr == 0.5 and frozen.epochs == FROZEN["epochs"] and config.model_validate(values).epochs == 1
-    for wrong, why in (({"lora": {}}, "a frozen model has no adapter"), ({"method": {"freeze": True, "imitation": 0.1}}, "does not learn")):
+    for wrong, why in (
+        ({"lora": {}}, "a frozen model has no adapter"),
+        ({"method": {"freeze": True, "imitation": 0.1}}, "does not learn"),
+    ):
         with pytest.raises((ValueError, UserErrors), match=why):
             config.model_validate({**values, "method": {"freeze": True}, **wrong})

@@ -51,11 +51,20 @@ def labels(tokenized_record: TokenizedRecord, **options: Any) -> list[float]:
 
 
 def test_peoples_own_labels_come_first() -> None:
-    said = (Response("a", label=False, rank=1, score=9.0), Response("b", label=True, rank=2, score=1.0), Response("c", rank=3, score=5.0))
+    said = (
+        Response("a", label=False, rank=1, score=9.0),
+        Response("b", label=True, rank=2, score=1.0),
+        Response("c", rank=3, score=5.0),
+    )
     for options in ({}, {"threshold": 4.0}):
         assert labels(record(*said), **options) == pytest.approx([0, 1, NAN], nan_ok=True)
     kept = keep_labelled(record(*said), KTOOptions())
-    assert isinstance(kept, TokenizedRecord) and len(kept.responses) == 2 and kept.labels is not None and kept.labels.tolist() == [0, 1]
+    assert (
+        isinstance(kept, TokenizedRecord)
+        and len(kept.responses) == 2
+        and kept.labels is not None
+        and kept.labels.tolist() == [0, 1]
+    )
 
 
 def test_a_pair_makes_its_winner_desirable_and_its_loser_undesirable() -> None:
@@ -68,7 +77,9 @@ def test_of_a_ranking_the_unbeaten_and_those_that_beat_nobody_are_labelled() -> 
     assert labels(ranked) == pytest.approx([0, 1, NAN, 1, 0], nan_ok=True)
     kept = keep_labelled(ranked, KTOOptions())
     assert isinstance(kept, TokenizedRecord) and len(kept.responses) == 4
-    compared = record(*(Response("r"),) * 4, comparisons=(Comparison(0, 1), Comparison(1, 2)))  # nothing is known of the fourth
+    compared = record(
+        *(Response("r"),) * 4, comparisons=(Comparison(0, 1), Comparison(1, 2))
+    )  # nothing is known of the fourth
     assert labels(compared) == pytest.approx([1, NAN, 0, NAN], nan_ok=True)
     circle = record(*(Response("r"),) * 3, comparisons=(Comparison(0, 1), Comparison(1, 2), Comparison(2, 0)))
     assert keep_labelled(circle, KTOOptions()) == "no_label"
@@ -84,7 +95,11 @@ def test_scores_give_labels_by_a_threshold_with_a_dead_band() -> None:
 
 
 def test_what_gives_no_label_is_dropped_under_a_reason_that_says_what_would() -> None:
-    for tokenized_record in (record(Response("r")), record(Response("r", score=1.0)), record(Response("a", rank=1), Response("b", rank=1))):
+    for tokenized_record in (
+        record(Response("r")),
+        record(Response("r", score=1.0)),
+        record(Response("a", rank=1), Response("b", rank=1)),
+    ):
         assert keep_labelled(tokenized_record, KTOOptions()) == "no_label"
     assert "`label`" in in_words("no_label") and "`method.threshold`" in in_words("no_label")
 
@@ -96,7 +111,9 @@ def of(prompt: str, *responses: str) -> TokenizedRecord:
     """A labelled record whose tokens are the characters' codes."""
     ids = [np.frombuffer(text.encode(), dtype=np.uint8).astype(np.int64) for text in (prompt, *responses)]
     n = len(responses)
-    return TokenizedRecord(prompt, "", ids[0], tuple(ids[1:]), (True,) * n, np.full(n, NAN), np.zeros((n, n)), labels=np.ones(n))
+    return TokenizedRecord(
+        prompt, "", ids[0], tuple(ids[1:]), (True,) * n, np.full(n, NAN), np.zeros((n, n)), labels=np.ones(n)
+    )
 
 
 def texts(tokenized: list[TokenizedRecord]) -> list[tuple[str, ...]]:
@@ -133,7 +150,9 @@ def test_mismatched_pairs_are_really_mismatched_in_any_step(step: list[tuple[str
 def test_each_prompt_meets_the_responses_of_the_next_record(size: int) -> None:
     """In even and odd steps alike: the responses are those of the step, each once, turned by one."""
     tokenized = [of(f"prompt {i}", f"yes {i}", f"no {i}") for i in range(size)]
-    assert texts(mismatched(tokenized)) == [(f"prompt {i}", f"yes {(i + 1) % size}", f"no {(i + 1) % size}") for i in range(size)]
+    assert texts(mismatched(tokenized)) == [
+        (f"prompt {i}", f"yes {(i + 1) % size}", f"no {(i + 1) % size}") for i in range(size)
+    ]
 
 
 def test_a_step_of_one_record_has_no_mismatched_pair() -> None:
@@ -144,7 +163,14 @@ def test_a_step_of_one_record_has_no_mismatched_pair() -> None:
 
 def test_duplicated_prompts_meet_other_prompts_and_use_every_response() -> None:
     """Records of one response each, two for a prompt, as in converted pairs: not the desirable ones alone make the baseline."""
-    tokenized = [of("p", "p yes"), of("p", "p no"), of("q", "q yes"), of("q", "q no"), of("r", "r yes"), of("r", "r no")]
+    tokenized = [
+        of("p", "p yes"),
+        of("p", "p no"),
+        of("q", "q yes"),
+        of("q", "q no"),
+        of("r", "r yes"),
+        of("r", "r no"),
+    ]
     found = texts(mismatched(tokenized))
     assert found == [("p", "q yes"), ("p", "q no"), ("q", "r yes"), ("q", "r no"), ("r", "p yes"), ("r", "p no")]
     assert mismatched([of("p", "yes"), of("p", "no"), of("p", "well")]) == []
@@ -192,7 +218,9 @@ def plain_ratio(tokenized_record: TokenizedRecord, models: list[Any]) -> list[to
     ratios = []
     for response in tokenized_record.responses:
         ids = torch.tensor([[*tokenized_record.prompt, *response]])
-        each = [torch.log_softmax(m(input_ids=ids).logits[0, len(tokenized_record.prompt) - 1 : -1], -1) for m in models]
+        each = [
+            torch.log_softmax(m(input_ids=ids).logits[0, len(tokenized_record.prompt) - 1 : -1], -1) for m in models
+        ]
         policy, reference = (one.gather(1, torch.tensor(response)[:, None]).sum() for one in each)
         ratios.append(policy - reference.detach())
     return ratios
@@ -209,14 +237,18 @@ def swapped(budget: int = 4096, **options: Any) -> Any:
 
 
 @pytest.mark.parametrize(("make", "seeds"), [(learner_of, (0, 5)), (swapped, (5, 0))], ids=["as it is", "swapped"])
-def test_the_baseline_is_that_of_plain_forwards_under_any_cut_and_so_are_loss_and_gradient(make: Any, seeds: tuple[int, int]) -> None:
+def test_the_baseline_is_that_of_plain_forwards_under_any_cut_and_so_are_loss_and_gradient(
+    make: Any, seeds: tuple[int, int]
+) -> None:
     tokenized = labelled()
     models = [tiny.model(seed=seed) for seed in seeds]
     for model in models:
         model.set_attn_implementation("eager")
     with torch.no_grad():
         mean = (
-            torch.stack([ratio for tokenized_record in mismatched(tokenized) for ratio in plain_ratio(tokenized_record, models)])
+            torch.stack(
+                [ratio for tokenized_record in mismatched(tokenized) for ratio in plain_ratio(tokenized_record, models)]
+            )
             .mean()
             .item()
         )
@@ -269,13 +301,16 @@ def setup_of(model: Path, *words: str) -> Setup:
 
 
 def test_a_step_of_one_prompt_is_refused_before_anything_is_read(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"prompts_per_step: .*compares the prompts of a step with each other, and 1 is too few"):
+    with pytest.raises(
+        UserError, match=r"prompts_per_step: .*compares the prompts of a step with each other, and 1 is too few"
+    ):
         setup_of(tmp_path / "no model", "prompts_per_step=1", "data.path=no data")
 
 
 def test_a_cached_reference_is_refused_before_anything_is_read(tmp_path: Path) -> None:
     with pytest.raises(
-        UserError, match=r"cache_reference: .*other combinations of prompts and responses in each step, so it cannot be cached"
+        UserError,
+        match=r"cache_reference: .*other combinations of prompts and responses in each step, so it cannot be cached",
     ):
         setup_of(tmp_path / "no model", "cache_reference=true", "data.path=no data")
 
@@ -287,7 +322,9 @@ def test_an_option_without_effect_is_refused(tmp_path: Path) -> None:
         KTO.loss.check_records([Example("p", (Response("r", label=True),))], KTOOptions(threshold=0.5))
 
 
-def test_theory_gives_the_first_loss_with_any_weights(tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_theory_gives_the_first_loss_with_any_weights(
+    tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     weights = ("method.desirable_weight=1.2", "method.undesirable_weight=0.9")
     assert run(["check", *command("kto", tiny_llama, tmp_path / "run", *weights)]) == 0
     assert "theory says 0.5250000: policy and reference agree" in capfd.readouterr().err
@@ -303,13 +340,20 @@ def balanced(good: int, bad: int, **options: float) -> str | None:
 
 
 @given(counts, counts, st.sampled_from([0.2, 1.0, 1.3]), st.sampled_from([1.0, 7.0]))
-def test_the_advice_on_balance_is_silent_once_it_is_taken(good: int, bad: int, desirable: float, undesirable: float) -> None:
+def test_the_advice_on_balance_is_silent_once_it_is_taken(
+    good: int, bad: int, desirable: float, undesirable: float
+) -> None:
     told = balanced(good, bad, desirable_weight=desirable, undesirable_weight=undesirable)
     inside = 1 <= desirable * good / (undesirable * bad) <= 1.5
     assert (told is None) == inside
     if told:
         name, value = told.partition("`method.")[2].rpartition("`method.")[2].partition("`")[0].split("=")
-        assert balanced(good, bad, **{"desirable_weight": desirable, "undesirable_weight": undesirable, name: float(value)}) is None
+        assert (
+            balanced(
+                good, bad, **{"desirable_weight": desirable, "undesirable_weight": undesirable, name: float(value)}
+            )
+            is None
+        )
 
 
 def test_the_advice_on_balance_names_counts_and_a_value() -> None:
@@ -318,17 +362,23 @@ def test_the_advice_on_balance_names_counts_and_a_value() -> None:
         "10 desirable and 40 undesirable responses: with their weights the ratio is 0.25, outside 1 to 1.5; "
         "`method.desirable_weight=4.8` would balance them."
     )
-    assert "the ratio is 2, " in str(balanced(40, 20)) and "`method.undesirable_weight=1.7` would" in str(balanced(40, 20))
+    assert "the ratio is 2, " in str(balanced(40, 20)) and "`method.undesirable_weight=1.7` would" in str(
+        balanced(40, 20)
+    )
     assert "10 desirable and 0 undesirable responses: KTO needs both kinds" in str(balanced(10, 0))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("what", ["check", "train"])
-def test_the_advice_is_one_line_at_the_start(what: str, tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_the_advice_is_one_line_at_the_start(
+    what: str, tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     data = tmp_path / "data.jsonl"
     rows = [{"prompt": f"Say {i}", "completion": f"Yes, {i}", "label": i % 4 > 0} for i in range(12)]
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    words = command("kto", tiny_llama, tmp_path / "run", f"data.path={data}", "data.limit=12", "eval_fraction=0", "eval_every=null")
+    words = command(
+        "kto", tiny_llama, tmp_path / "run", f"data.path={data}", "data.limit=12", "eval_fraction=0", "eval_every=null"
+    )
     assert run([what, *words, *(("max_steps=1",) if what == "train" else ())]) == 0
     lines = [line for line in capfd.readouterr().err.splitlines() if "would balance them" in line]
     assert len(lines) == 1 and lines[0].startswith("9 desirable and 3 undesirable responses")
@@ -336,7 +386,9 @@ def test_the_advice_is_one_line_at_the_start(what: str, tiny_llama: Path, tmp_pa
 
 def test_every_response_of_real_labelled_records_has_its_own_label(shared_data: Path) -> None:
     file = str(shared_data / "llamafactory/kto_en_demo.json")
-    records = tokenise(read(DataConfig(path=(file,), limit=60)), ChatTokenizer(tiny.tokenizer()), KTO.loss, KTO.options(), 100_000)
+    records = tokenise(
+        read(DataConfig(path=(file,), limit=60)), ChatTokenizer(tiny.tokenizer()), KTO.loss, KTO.options(), 100_000
+    )
     assert len(records.tokenized) == 60
     kinds = Counter(float(label) for tokenized_record in records.tokenized for label in tokenized_record.labels)  # type: ignore[union-attr]
     assert set(kinds) == {0.0, 1.0} and sum(kinds.values()) == 60

@@ -37,7 +37,11 @@ every_method = pytest.mark.parametrize("method", tiny.PER_RESPONSE.values(), ids
 
 def options_of(method: Method) -> Any:
     """Options off their defaults, so that a term which is off by default is under the law too."""
-    numbers = {name: field.default + 0.3 for name, field in method.options.model_fields.items() if isinstance(field.default, float)}
+    numbers = {
+        name: field.default + 0.3
+        for name, field in method.options.model_fields.items()
+        if isinstance(field.default, float)
+    }
     return method.options(**numbers)
 
 
@@ -66,7 +70,11 @@ class Table:
         return [*(one for many in self.token_logprobs.values() for one in many), *self.reward.values()]
 
     def outputs(
-        self, batch: Batch, tokenized: Sequence[TokenizedRecord], rows: dict[str, list[int]] | None = None, absent: float = 0.0
+        self,
+        batch: Batch,
+        tokenized: Sequence[TokenizedRecord],
+        rows: dict[str, list[int]] | None = None,
+        absent: float = 0.0,
     ) -> Outputs:
         """As the models would give it; `rows[id]` names each response's place in the table, `absent` fills what is not there."""
         rows = rows or {t.id: list(range(len(t.responses))) for t in tokenized}
@@ -74,7 +82,9 @@ class Table:
         def grid(values: dict[str, Tensor]) -> Tensor:
             heads = next(iter(values.values())).shape[1:]
             full = torch.full((*batch.present.shape, *heads), absent, dtype=torch.float64)
-            return torch.stack([torch.cat([values[t.id][rows[t.id]], full[g, len(t.responses) :]]) for g, t in enumerate(tokenized)])
+            return torch.stack(
+                [torch.cat([values[t.id][rows[t.id]], full[g, len(t.responses) :]]) for g, t in enumerate(tokenized)]
+            )
 
         tokens = torch.cat([self.token_logprobs[t.id][n] for t in tokenized for n in rows[t.id]])
         return Outputs(token_logprobs=tokens, rewards=grid(self.reward), reference_logprobs=grid(self.reference))
@@ -88,7 +98,9 @@ def only_needed(method: Method, out: Outputs, options: Any = None) -> Outputs:
     """What the row says it needs; the rest is not there to be read."""
     options = options or method.options()
     return Outputs(
-        token_logprobs=out.token_logprobs if method.loss.model == "policy" or method.loss.language_head(options) else None,
+        token_logprobs=out.token_logprobs
+        if method.loss.model == "policy" or method.loss.language_head(options)
+        else None,
         rewards=out.rewards if method.loss.model == "reward" else None,
         reference_logprobs=out.reference_logprobs if method.reference(options) else None,
         survey=KL_BASELINE if method.loss.survey else None,
@@ -125,7 +137,9 @@ def step(
     loss, sums = torch.zeros((), dtype=torch.float64), {}
     for part in (part for part in kept if part):
         batch = collate(part, totals, method.loss.reduction)
-        one, metrics = method.loss(only_needed(method, table.outputs(batch, part, rows, absent), options), batch, options)
+        one, metrics = method.loss(
+            only_needed(method, table.outputs(batch, part, rows, absent), options), batch, options
+        )
         loss = loss + one
         for name, ratio in metrics.items():
             for end, value in zip(("above", "below"), ratio, strict=True):
@@ -137,7 +151,9 @@ def step(
 
 def named(record: TokenizedRecord) -> TokenizedRecord:
     """The record with each response's place in the table as its first token, to be followed through `keep`."""
-    return dataclasses.replace(record, responses=tuple(np.concatenate([[n], r]) for n, r in enumerate(record.responses)))
+    return dataclasses.replace(
+        record, responses=tuple(np.concatenate([[n], r]) for n, r in enumerate(record.responses))
+    )
 
 
 def assert_same(ours: Result, theirs: Result) -> None:
@@ -168,7 +184,9 @@ def forests(draw) -> list[TokenizedRecord]:
 @pytest.mark.few(8)
 @every_method
 @given(forests(), st.data())
-def test_any_cut_into_micro_batches_gives_the_same_gradient(method: Method, tokenized: list[TokenizedRecord], data) -> None:
+def test_any_cut_into_micro_batches_gives_the_same_gradient(
+    method: Method, tokenized: list[TokenizedRecord], data
+) -> None:
     table = Table.of(tokenized)
     at = data.draw(st.lists(st.integers(0, 4), min_size=len(tokenized), max_size=len(tokenized)))
     parts = [[t for t, part in zip(tokenized, at, strict=True) if part == p] for p in range(5)]
@@ -178,7 +196,9 @@ def test_any_cut_into_micro_batches_gives_the_same_gradient(method: Method, toke
 @pytest.mark.few(8)
 @every_method
 @given(forests(), st.randoms(use_true_random=False))
-def test_the_order_of_responses_and_of_prompts_does_not_matter(method: Method, tokenized: list[TokenizedRecord], random) -> None:
+def test_the_order_of_responses_and_of_prompts_does_not_matter(
+    method: Method, tokenized: list[TokenizedRecord], random
+) -> None:
     """Where two responses are equally good, either may be the one that is kept: such records are given one that is best."""
     tokenized = [only_one_best(record) for record in tokenized]
     table = Table.of(tokenized)
@@ -261,7 +281,9 @@ GOLDEN = json.loads(oracle.FILE.read_text(encoding="utf-8"))
 
 def test_every_method_has_a_golden_loss_and_the_oracle_still_gives_it() -> None:
     assert {case["method"] for case in GOLDEN["losses"]} == set(tiny.PER_RESPONSE)
-    assert all(any(case["method"] == name and not case["options"] for case in GOLDEN["losses"]) for name in tiny.PER_RESPONSE)
+    assert all(
+        any(case["method"] == name and not case["options"] for case in GOLDEN["losses"]) for name in tiny.PER_RESPONSE
+    )
     told = oracle.golden()
     expected = [{**case, "loss": pytest.approx(case["loss"], rel=1e-12)} for case in GOLDEN["losses"]]
     assert told == {**GOLDEN, "losses": expected}, "run python -m tests.oracles.losses"
@@ -273,7 +295,9 @@ def test_golden_loss(case: dict[str, Any]) -> None:
     tokenized, table = [], Table({}, {}, {})
     for i, row in enumerate(GOLDEN["records"]):
         sizes = tuple(len(tokens) for tokens in row["logps"])
-        labels = row["labels"] if method.name == "kto" else [None] * len(sizes)  # SFT would leave out the undesirable ones
+        labels = (
+            row["labels"] if method.name == "kto" else [None] * len(sizes)
+        )  # SFT would leave out the undesirable ones
         said = zip(row["ranks"], row["scores"], labels, strict=True)
         example = Example("p", tuple(Response("r", rank=rank, score=score, label=label) for rank, score, label in said))
         tokenized.append(dataclasses.replace(tiny.record(2, sizes, name=str(i)), **judgements(example)))
@@ -283,7 +307,11 @@ def test_golden_loss(case: dict[str, Any]) -> None:
     options = method.options(**case["options"])
     kept = [method.loss.select_responses(named(t), options) for t in tokenized]
     rows = {t.id: [int(r[0]) for r in t.responses] for t in kept if isinstance(t, TokenizedRecord)}
-    bare = [dataclasses.replace(t, responses=tuple(r[1:] for r in t.responses)) for t in kept if isinstance(t, TokenizedRecord)]
+    bare = [
+        dataclasses.replace(t, responses=tuple(r[1:] for r in t.responses))
+        for t in kept
+        if isinstance(t, TokenizedRecord)
+    ]
     batch = collate(bare, reduction=method.loss.reduction)
     loss, _ = method.loss(only_needed(method, table.outputs(batch, bare, rows), options), batch, options)
     assert len(bare) == len(tokenized) and loss.item() == pytest.approx(case["loss"], rel=1e-6)
@@ -298,15 +326,21 @@ def models(method: Method) -> tuple[LanguageModel | RewardModel, LanguageModel]:
     for inner in pair:
         inner.set_attn_implementation(NAME)
     torch.manual_seed(0)
-    return (RewardModel(pair[0]) if method.loss.model == "reward" else LanguageModel(pair[0])), LanguageModel(pair[1]).requires_grad_(False)
+    return (RewardModel(pair[0]) if method.loss.model == "reward" else LanguageModel(pair[0])), LanguageModel(
+        pair[1]
+    ).requires_grad_(False)
 
 
-def loss_of(method: Method, model: LanguageModel | RewardModel, reference: LanguageModel, batch: Batch) -> tuple[Tensor, Metrics]:
+def loss_of(
+    method: Method, model: LanguageModel | RewardModel, reference: LanguageModel, batch: Batch
+) -> tuple[Tensor, Metrics]:
     said = model(batch)
     out = Outputs(
         token_logprobs=said if method.loss.model == "policy" else None,
         rewards=said if method.loss.model == "reward" else None,
-        reference_logprobs=batch.per_response(reference(batch)).detach() if method.reference(method.options()) else None,
+        reference_logprobs=batch.per_response(reference(batch)).detach()
+        if method.reference(method.options())
+        else None,
         survey=0.0 if method.loss.survey else None,
     )
     return method.loss(out, batch, method.options())
@@ -329,14 +363,21 @@ def test_a_real_model_gets_one_gradient_however_it_accumulates(method: Method) -
     for size in (4, 2, 1):
         model.zero_grad()
         for at in range(0, len(tokenized), size):
-            loss_of(method, model, reference, collate(tokenized[at : at + size], Totals.of(tokenized), method.loss.reduction))[0].backward()
+            loss_of(
+                method,
+                model,
+                reference,
+                collate(tokenized[at : at + size], Totals.of(tokenized), method.loss.reduction),
+            )[0].backward()
         found.append({name: p.grad.clone() for name, p in model.named_parameters() if p.grad is not None})
     assert len(found[0]) > 10
     for other in found[1:]:
         assert other.keys() == found[0].keys()
         for name, grad in found[0].items():
             size = grad.abs().max().clamp(min=1e-6)
-            torch.testing.assert_close(other[name] / size, grad / size, atol=1e-4, rtol=0, msg=lambda m, n=name: f"{n}: {m}")
+            torch.testing.assert_close(
+                other[name] / size, grad / size, atol=1e-4, rtol=0, msg=lambda m, n=name: f"{n}: {m}"
+            )
 
 
 LEAST = {"nca": math.log(3 / 2) + math.log(3) / 2}
@@ -353,7 +394,9 @@ def test_training_makes_the_preferred_response_likelier(method: Method) -> None:
     model, reference = models(method)
     raw = [tiny.record(5, (4, 6), seed=1), tiny.record(8, (7, 3, 5), seed=2), tiny.record(3, (5, 5), seed=3)]
     raw = [dataclasses.replace(record, ratings={SCORE: 3 * record.scores}) for record in raw]
-    tokenized = [t for t in (method.loss.select_responses(r, method.options()) for r in raw) if isinstance(t, TokenizedRecord)]
+    tokenized = [
+        t for t in (method.loss.select_responses(r, method.options()) for r in raw) if isinstance(t, TokenizedRecord)
+    ]
     batch, everything = collate(tokenized, reduction=method.loss.reduction), collate(raw)
 
     @torch.no_grad()

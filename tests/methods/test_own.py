@@ -27,7 +27,16 @@ from tests.training.processes import run_world
 pytestmark = pytest.mark.precision_sensitive
 
 ROOT = Path(__file__).parents[2]
-SMALL = ["precision=fp32", "device=cpu", "threads=1", "max_steps=2", "prompts_per_step=2", "max_length=250", "show_responses=0", "lr=1e-3"]
+SMALL = [
+    "precision=fp32",
+    "device=cpu",
+    "threads=1",
+    "max_steps=2",
+    "prompts_per_step=2",
+    "max_length=250",
+    "show_responses=0",
+    "lr=1e-3",
+]
 
 
 @pytest.fixture
@@ -47,7 +56,9 @@ def train(*words: str) -> list[dict[str, Any]]:
     return preftune.Run("run").metrics
 
 
-def test_a_loss_takes_the_place_of_the_formula_with_the_method_s_settings(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_loss_takes_the_place_of_the_formula_with_the_method_s_settings(
+    place: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     first, second = train("dpo", "loss=my.py:exponential", "method.beta=0.5")
     assert first["loss"] == pytest.approx(1.0, abs=1e-5), "exp(0), while the policy is the reference"
     assert second["loss"] != first["loss"] and "accuracy" in first
@@ -125,8 +136,12 @@ def first_loss(loss: str, method: str = "dpo") -> float:
 
 def test_a_loss_takes_columns_of_the_data_by_name(place: Path) -> None:
     with (place / "my.py").open("a") as file:
-        file.write("\n\ndef by_margin(chosen, rejected, beta, margin): return beta * margin + 0 * (chosen - rejected)\n")
-        file.write("\n\ndef by_others(chosen, rejected, weight, votes): return weight * votes + 0 * (chosen - rejected)\n")
+        file.write(
+            "\n\ndef by_margin(chosen, rejected, beta, margin): return beta * margin + 0 * (chosen - rejected)\n"
+        )
+        file.write(
+            "\n\ndef by_others(chosen, rejected, weight, votes): return weight * votes + 0 * (chosen - rejected)\n"
+        )
     rows(place, margin=[1, 2, 3, 6], weight=[0.5, 1, 1, 2], votes=["1", "2", "3", "4"])
     assert first_loss("by_margin") == pytest.approx(0.1 * 3)
     assert first_loss("by_others") == pytest.approx((0.5 + 2 + 3 + 8) / 4)
@@ -135,21 +150,29 @@ def test_a_loss_takes_columns_of_the_data_by_name(place: Path) -> None:
 
 def test_parameters_with_a_default_are_settings(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with (place / "my.py").open("a") as file:
-        file.write("\n\ndef sharp(chosen, rejected, beta, sharpness=2.0): return sharpness * beta + 0 * (chosen - rejected)\n")
-        file.write("\n\ndef flat(outputs, batch, settings, height=3): return height + 0 * outputs.token_logprobs.sum()\n")
+        file.write(
+            "\n\ndef sharp(chosen, rejected, beta, sharpness=2.0): return sharpness * beta + 0 * (chosen - rejected)\n"
+        )
+        file.write(
+            "\n\ndef flat(outputs, batch, settings, height=3): return height + 0 * outputs.token_logprobs.sum()\n"
+        )
     rows(place)
     assert first_loss("sharp") == pytest.approx(0.2)
     small = {"model": "model", "data": "rows.jsonl", "max_steps": 1, "device": "cpu", "restart": True}
     run = preftune.train("dpo", loss="my.py:sharp", method={"sharpness": 5}, output="run", **small)
     assert run.metrics[0]["loss"] == pytest.approx(0.5) and run.config["method"]["sharpness"] == 5
-    assert preftune.train("sft", loss="my.py:flat", method={"height": 7}, output="run", **small).metrics[0]["loss"] == pytest.approx(7)
+    assert preftune.train("sft", loss="my.py:flat", method={"height": 7}, output="run", **small).metrics[0][
+        "loss"
+    ] == pytest.approx(7)
     capsys.readouterr()
     assert command(["config", "dpo", "loss=my.py:sharp", "method.sharpness=much", "model=m", "data=d", "output=o"]) == 2
     assert "`method.sharpness` must be a number" in " ".join(capsys.readouterr().err.split())
 
 
 @pytest.mark.parametrize("columns", [{}, {"power": ["much", None, "", "nan"]}])
-def test_a_column_that_is_not_there_is_named(place: Path, columns: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_column_that_is_not_there_is_named(
+    place: Path, columns: dict[str, Any], capsys: pytest.CaptureFixture[str]
+) -> None:
     with (place / "my.py").open("a") as file:
         file.write("\n\ndef unknown(chosen, rejected, power): return power * chosen\n")
     rows(place, **columns)
@@ -163,11 +186,26 @@ def test_a_column_that_is_not_there_is_named(place: Path, columns: dict[str, Any
     [
         ("dpo", {"beta": 0.2, "sft_weight": 1.0}, "def own(chosen, rejected): return rejected - chosen", ["beta"]),
         ("dpo", {"beta": 0.2}, "def own(chosen, rejected, beta): return beta * (rejected - chosen)", []),
-        ("simpo", {"beta": 0.2, "gamma_ratio": 1.0}, "def own(chosen, rejected, beta): return -beta * chosen", ["gamma_ratio"]),
+        (
+            "simpo",
+            {"beta": 0.2, "gamma_ratio": 1.0},
+            "def own(chosen, rejected, beta): return -beta * chosen",
+            ["gamma_ratio"],
+        ),
         ("dpo", {}, "def own(chosen, rejected): return rejected - chosen", []),
         ("sft", {"turns": "last"}, "def own(outputs, batch, settings): return -outputs.token_logprobs.sum()", []),
-        ("kto", {"beta": 0.2, "threshold": 1.0}, "def own(outputs, batch, settings): return -outputs.token_logprobs.sum()", ["beta"]),
-        ("kto", {"beta": 0.2}, "def scaled(s): return s.beta\ndef own(outputs, batch, settings): return scaled(settings)", []),
+        (
+            "kto",
+            {"beta": 0.2, "threshold": 1.0},
+            "def own(outputs, batch, settings): return -outputs.token_logprobs.sum()",
+            ["beta"],
+        ),
+        (
+            "kto",
+            {"beta": 0.2},
+            "def scaled(s): return s.beta\ndef own(outputs, batch, settings): return scaled(settings)",
+            [],
+        ),
     ],
 )
 def test_settings_that_a_loss_of_one_s_own_leaves_without_effect_are_named(
@@ -205,7 +243,11 @@ def test_a_run_names_settings_that_nothing_reads(place: Path, capsys: pytest.Cap
         ("reward", ["show_responses=0"], []),
         ("grpo", ["judge=length", "method.clip=0.1", "rollout.eval_n=2"], ["rollout.eval_n", "method.clip"]),
         ("grpo", ["judge=length", "method.clip=0.1", "rollout.prompts=32"], []),
-        ("raft", ["judge=length", "judge.safety_threshold=0.3", "report_to=wandb", "run_name=a"], ["judge.safety_threshold"]),
+        (
+            "raft",
+            ["judge=length", "judge.safety_threshold=0.3", "report_to=wandb", "run_name=a"],
+            ["judge.safety_threshold"],
+        ),
     ],
 )
 def test_settings_without_effect(method: str, words: list[str], named: list[str]) -> None:
@@ -213,7 +255,9 @@ def test_settings_without_effect(method: str, words: list[str], named: list[str]
     assert [re.findall("`(.*?)`", line)[0] for line in without_effect(methods.find(method), config)] == named
 
 
-def test_the_name_of_a_paper_s_loss_is_answered_with_the_methods(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_name_of_a_paper_s_loss_is_answered_with_the_methods(
+    place: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert command(["train", "dpo", "loss=ipo", "model=model", "data=sample:hh_pairs", "output=run"]) == 2
     assert "preftune methods" in capsys.readouterr().err
 
@@ -221,7 +265,11 @@ def test_the_name_of_a_paper_s_loss_is_answered_with_the_methods(place: Path, ca
 def test_several_judges_are_a_list_with_weights(place: Path) -> None:
     kind, words = methods.find("grpo").config, ["model=m", "data=d", "output=o"]
     judge: Any = load(kind, None, [*words, "judge=[a.py:f,b.py:f,length]", "judge.weights=[1,2,0.5]"]).judge  # type: ignore[attr-defined]
-    assert {name: part.use for name, part in judge.parts.items()} == {"f1": "a.py:f", "f2": "b.py:f", "length": "length"}
+    assert {name: part.use for name, part in judge.parts.items()} == {
+        "f1": "a.py:f",
+        "f2": "b.py:f",
+        "length": "length",
+    }
     assert judge.weights == {"f1": 1, "f2": 2, "length": 0.5}
     judge = load(kind, None, [*words, "judge=[{use: a.py:f, options: {most: 3}},length]"]).judge  # type: ignore[attr-defined]
     assert judge.parts.keys() == {"f", "length"} and judge.parts["f"].options == {"most": 3}
@@ -235,7 +283,9 @@ def test_several_judges_are_a_list_with_weights(place: Path) -> None:
 def rollout(method: str, *words: str) -> preftune.Run:
     """Two steps on responses of eight tokens, which a function in `my.py` scores."""
     small = ["data.limit=8", "rollout.max_new_tokens=8", "rollout.n=4", *SMALL]
-    runs.train([method, *words, "judge=length", "model=model", "data=sample:hh_pairs", "output=run", "restart=true", *small])
+    runs.train(
+        [method, *words, "judge=length", "model=model", "data=sample:hh_pairs", "output=run", "restart=true", *small]
+    )
     return preftune.Run("run")
 
 
@@ -291,9 +341,14 @@ def test_functions_that_do_not_fit_are_refused_in_a_line(
 ) -> None:
     with (place / "my.py").open("a") as file:
         file.write("\n\ndef needs(scores, gone): return scores\n\n\ndef flat(scores): return scores.sum()\n")
-        file.write("\n\ndef nothing(logits, responses): return logits - float('inf')\n\n\ndef fails(logits, responses): return 1 / 0\n")
+        file.write(
+            "\n\ndef nothing(logits, responses): return logits - float('inf')\n\n\ndef fails(logits, responses): return 1 / 0\n"
+        )
     judge = [] if words[0] == "dpo" else ["judge=length", "rollout.n=2", "rollout.max_new_tokens=4"]
-    assert command(["train", *words, *judge, "model=model", "data=sample:hh_pairs", "data.limit=4", "output=run", *SMALL]) == 2
+    assert (
+        command(["train", *words, *judge, "model=model", "data=sample:hh_pairs", "data.limit=4", "output=run", *SMALL])
+        == 2
+    )
     assert said in " ".join(capsys.readouterr().err.split())
 
 
@@ -325,7 +380,13 @@ class Told:
 
 def settings(**more: Any) -> dict[str, Any]:
     more = {"show_responses": 0, "max_steps": 3, **more}
-    shared = {"model": "model", "data": {"path": "sample:hh_pairs", "limit": 8}, "output": "run", "max_length": 160, "eval_fraction": 0.5}
+    shared = {
+        "model": "model",
+        "data": {"path": "sample:hh_pairs", "limit": 8},
+        "output": "run",
+        "max_length": 160,
+        "eval_fraction": 0.5,
+    }
     return {
         **shared,
         "precision": "fp32",
@@ -404,7 +465,11 @@ class Ranks:
     words = runs.command("dpo", place / "model", place / "run", f"callbacks={place}/ranks.py:Ranks", "eval_every=null")
     assert run_world(runs.train, words) == [0, 0]
     rows = preftune.Run("run").metrics
-    assert [(row["kind"], row["step"], row.get("rank")) for row in rows] == [("train", 1, 0), ("train", 2, 0), ("eval", 2, None)]
+    assert [(row["kind"], row["step"], row.get("rank")) for row in rows] == [
+        ("train", 1, 0),
+        ("train", 2, 0),
+        ("eval", 2, None),
+    ]
 
 
 def test_a_loss_given_in_python(place: Path) -> None:

@@ -31,7 +31,9 @@ STEPS = (StepLabel("2 + 3 = 5", 1.0), StepLabel("5 * 2 = 11", -1.0), StepLabel("
 
 
 def record(*steps: StepLabel) -> Example:
-    return Example("Add and double.", (Response("\n".join(step.text for step in steps), steps=steps),), id="1", where="a:1")
+    return Example(
+        "Add and double.", (Response("\n".join(step.text for step in steps), steps=steps),), id="1", where="a:1"
+    )
 
 
 def trees_of(example: Example, method: str = "reward_process", **settings: object) -> list:
@@ -61,7 +63,9 @@ def test_the_loss_is_at_the_last_token_of_each_labelled_step() -> None:
     later = (*STEPS[:2], StepLabel("The answer is 11.", 1.0))
     assert len(trees_of(record(*later))[0].token_values[TARGET][0]) == 2, "nothing is learned after the first mistake"
     assert trees_of(record(*later), until_mistake=False)[0].token_values[TARGET][0].tolist() == [1, 0, 1]
-    assert trees_of(record(*later), spans=["wrong"])[0].token_values[TARGET][0].tolist() == [1, 0, 1], "marked errors are independent"
+    assert trees_of(record(*later), spans=["wrong"])[0].token_values[TARGET][0].tolist() == [1, 0, 1], (
+        "marked errors are independent"
+    )
     neutral = record(StepLabel("Let me see.", 0.0), StepLabel("It is 4.", 0.25))
     for setting, targets in (("right", [1, 0.25]), ("wrong", [0]), ("ignore", [0.25])):
         assert trees_of(neutral, neutral=setting)[0].token_values[TARGET][0].tolist() == targets
@@ -90,16 +94,28 @@ def test_trained_saved_and_asked_for_steps(tmp_path: Path, solution: str) -> Non
     """From a file in TRL's format through `preftune train` to the scores of new solutions."""
     tiny.save(tmp_path / "model")
     rows = [
-        {"prompt": f"Add {a} and {b}.", "completions": [f"{a} + {b}", f"= {a + b + a % 2}"], "labels": [True, a % 2 == 0]}
+        {
+            "prompt": f"Add {a} and {b}.",
+            "completions": [f"{a} + {b}", f"= {a + b + a % 2}"],
+            "labels": [True, a % 2 == 0],
+        }
         for a in range(8)
         for b in range(3)
     ]
     (tmp_path / "steps.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    words = [f"model={tmp_path / 'model'}", f"data={tmp_path / 'steps.jsonl'}", f"output={tmp_path / 'run'}", f"method.solution={solution}"]
+    words = [
+        f"model={tmp_path / 'model'}",
+        f"data={tmp_path / 'steps.jsonl'}",
+        f"output={tmp_path / 'run'}",
+        f"method.solution={solution}",
+    ]
     assert run(["train", "reward_process", *words, "epochs=1", "prompts_per_step=8", "eval_fraction=0"]) == 0
     judge = Classifier(str(tmp_path / "run" / "final"), compute=torch.float32, device=torch.device("cpu"))
     assert judge.per == "line"
-    asked = [Example("Add 1 and 2.", (Response("1 + 2\n= 3"), Response("It is 3."))), Example("Hi", (Response("a\n\nb\nc"),))]
+    asked = [
+        Example("Add 1 and 2.", (Response("1 + 2\n= 3"), Response("It is 3."))),
+        Example("Hi", (Response("a\n\nb\nc"),)),
+    ]
     steps = judge.steps(asked)
     assert [[len(one) for one in each] for each in steps] == [[2, 1], [3]]
     whole = [[getattr(np, "prod" if solution == "product" else "min")(one) for one in each] for each in steps]
@@ -111,7 +127,11 @@ def test_marked_errors_become_steps() -> None:
     text = "The sky is blue. It is green, too. Buy my book!"
     response = Response(text, spans=(SpanLabel(17, 33, "wrong", 1.0), SpanLabel(35, 47, "irrelevant", 1.0)))
     labels = lambda *kinds: [step.label for step in steps_of_spans(response, kinds, "sentence").steps]
-    assert labels("wrong") == [1, -1, 1] and labels("irrelevant") == [1, 1, -1] and labels("wrong", "irrelevant") == [1, -1, -1]
+    assert (
+        labels("wrong") == [1, -1, 1]
+        and labels("irrelevant") == [1, 1, -1]
+        and labels("wrong", "irrelevant") == [1, -1, -1]
+    )
 
 
 def test_the_tokens_that_complete_a_text() -> None:
@@ -122,7 +142,8 @@ def test_the_tokens_that_complete_a_text() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["prm800k_samples.jsonl", "math_shepherd_samples.jsonl", "mr_gsm8k.jsonl", "prmbench.jsonl.gz", "stepverify.jsonl"]
+    "name",
+    ["prm800k_samples.jsonl", "math_shepherd_samples.jsonl", "mr_gsm8k.jsonl", "prmbench.jsonl.gz", "stepverify.jsonl"],
 )
 def test_public_step_labels(shared_data: Path, name: str) -> None:
     """Every row is read, and every labelled step is found in its response."""
@@ -145,7 +166,9 @@ def test_prm800k_keeps_the_right_answers(shared_data: Path) -> None:
 
 def test_math_shepherd_equals_its_marks(shared_data: Path) -> None:
     rows = [json.loads(line) for line in (shared_data / "prm/math_shepherd_samples.jsonl").open()]
-    for row, example in zip(rows, formats.read(str(shared_data / "prm/math_shepherd_samples.jsonl")).examples, strict=True):
+    for row, example in zip(
+        rows, formats.read(str(shared_data / "prm/math_shepherd_samples.jsonl")).examples, strict=True
+    ):
         marks = [line.rstrip()[-1] for line in row["label"].split("\n") if line.rstrip()[-1:] in ("+", "-")]
         assert [{1: "+", -1: "-"}[step.label] for step in example.responses[0].steps] == marks
 
@@ -153,15 +176,23 @@ def test_math_shepherd_equals_its_marks(shared_data: Path) -> None:
 def test_an_outcome_model_learns_the_outcome_at_every_token() -> None:
     example = Example("p", (Response("yes", label=True), Response("no no", label=False), Response("?")))
     (tokenized_record,) = trees_of(example, "reward_outcome")
-    assert len(tokenized_record.responses) == 2 and [set(values) for values in tokenized_record.token_values[TARGET]] == [{1.0}, {0.0}]
+    assert len(tokenized_record.responses) == 2 and [
+        set(values) for values in tokenized_record.token_values[TARGET]
+    ] == [{1.0}, {0.0}]
     assert len(tokenized_record.token_values[TARGET][1]) == len(tokenized_record.responses[1])
 
 
 def test_figures_of_steps() -> None:
     """Against counting by hand: two solutions, the second with a mistake in its second step."""
     keep = lambda example: trees_of(example)[0]
-    tokenized = [keep(record(StepLabel("a", 1.0), StepLabel("b", 1.0))), keep(record(StepLabel("a", 1.0), StepLabel("b", -1.0)))]
-    figures = {one.key: one.estimate.value for one in step_figures([np.array([2.0, -1.0]), np.array([1.0, -2.0])], tokenized, ["p", "q"])}
+    tokenized = [
+        keep(record(StepLabel("a", 1.0), StepLabel("b", 1.0))),
+        keep(record(StepLabel("a", 1.0), StepLabel("b", -1.0))),
+    ]
+    figures = {
+        one.key: one.estimate.value
+        for one in step_figures([np.array([2.0, -1.0]), np.array([1.0, -2.0])], tokenized, ["p", "q"])
+    }
     assert figures == {
         "step_accuracy": 0.75,
         "step_auc": 1.0,
@@ -179,8 +210,14 @@ def test_an_outcome_models_scores_are_probabilities(tmp_path: Path, capsys: pyte
     data, final = str(tmp_path / "answers.jsonl"), str(tmp_path / "run" / "final")
     words = [f"model={tmp_path / 'model'}", f"data={data}", f"output={tmp_path / 'run'}", "epochs=1"]
     assert run(["train", "reward_outcome", *words]) == 0
-    assert run(["score", data, "--judge", final, "--output", str(tmp_path / "scored.jsonl"), "--precision", "fp32"]) == 0
-    scores = [response.score for example in formats.read(str(tmp_path / "scored.jsonl")).examples for response in example.responses]
+    assert (
+        run(["score", data, "--judge", final, "--output", str(tmp_path / "scored.jsonl"), "--precision", "fp32"]) == 0
+    )
+    scores = [
+        response.score
+        for example in formats.read(str(tmp_path / "scored.jsonl")).examples
+        for response in example.responses
+    ]
     model = open_reward_model(final, compute=torch.float32)
     with torch.no_grad():
         raw = [
@@ -188,10 +225,15 @@ def test_an_outcome_models_scores_are_probabilities(tmp_path: Path, capsys: pyte
             for tokenized_record in ChatTokenizer(tiny.tokenizer()).tokenize(formats.read(data).examples, 200).tokenized
         ]
     np.testing.assert_allclose(scores, 1 / (1 + np.exp(-np.array(raw))), rtol=1e-3)
-    assert run(["select", "vote", str(tmp_path / "scored.jsonl"), "--weighted", "--output", str(tmp_path / "voted.jsonl")]) == 0
+    assert (
+        run(["select", "vote", str(tmp_path / "scored.jsonl"), "--weighted", "--output", str(tmp_path / "voted.jsonl")])
+        == 0
+    )
     assert run(["evaluate", final, data, "--output", str(tmp_path / "figures.json")]) == 0
     figures = {one["key"]: one["value"] for one in json.loads((tmp_path / "figures.json").read_text())["figures"]}
-    assert figures["outcome_accuracy"] == pytest.approx(np.mean([(s > 0.5) == row["label"] for s, row in zip(scores, rows, strict=True)]))
+    assert figures["outcome_accuracy"] == pytest.approx(
+        np.mean([(s > 0.5) == row["label"] for s, row in zip(scores, rows, strict=True)])
+    )
 
 
 def rollout(places: dict[int, float], score: float = 0.0) -> RolloutTensors:
@@ -221,7 +263,10 @@ def test_rewards_of_spans_by_hand() -> None:
     [
         (("reward_process", "data=sample:hh_pairs"), "no response has labelled steps. Give `steps` with a `label`"),
         (("reward_outcome", "data=sample:hh_pairs"), "it is not known whether a response is right. Give a `label`"),
-        (("reward_process", "data=sample:hh_pairs", "method.spans=[wrong]"), "no response has a span of the kind `wrong`"),
+        (
+            ("reward_process", "data=sample:hh_pairs", "method.spans=[wrong]"),
+            "no response has a span of the kind `wrong`",
+        ),
     ],
 )
 def test_records_without_steps_or_spans_are_refused_in_one_line(
@@ -250,7 +295,15 @@ def test_the_published_fine_grained_feedback_trains_its_three_reward_models(
         rows = file.readlines()[:24]
     short = [{**row, "passages": []} for row in map(json.loads, rows)]  # the tiny tokenizer would cut the answers off
     (tmp_path / "feedback.jsonl").write_text("".join(json.dumps(row) + "\n" for row in short))
-    words = [f"model={tmp_path / 'model'}", f"data={tmp_path / 'feedback.jsonl'}", f"output={tmp_path / 'run'}", "prompts_per_step=8"]
-    assert run(["train", *settings, *words, "max_steps=2", "max_length=2048", "lr=1e-3", "tokens_per_microbatch=16384"]) == 0
+    words = [
+        f"model={tmp_path / 'model'}",
+        f"data={tmp_path / 'feedback.jsonl'}",
+        f"output={tmp_path / 'run'}",
+        "prompts_per_step=8",
+    ]
+    assert (
+        run(["train", *settings, *words, "max_steps=2", "max_length=2048", "lr=1e-3", "tokens_per_microbatch=16384"])
+        == 0
+    )
     losses = [json.loads(line)["loss"] for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
     assert all(np.isfinite(losses))

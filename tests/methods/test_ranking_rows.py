@@ -39,12 +39,16 @@ WITH_GAPS = dataclasses.replace(  # the laws know no choices among options
     loss=dataclasses.replace(
         PRO.loss,
         select_responses=lambda record, options: PRO.loss.select_responses(record, GAPS),
-        function=lambda out, batch, options: PRO.loss(out, batch, GAPS.model_copy(update={"sft_weight": options.sft_weight})),
+        function=lambda out, batch, options: PRO.loss(
+            out, batch, GAPS.model_copy(update={"sft_weight": options.sft_weight})
+        ),
     ),
 )
 
 
-def judged(*responses: Response, comparisons: tuple[Comparison, ...] = (), sizes: Sequence[int] = ()) -> TokenizedRecord:
+def judged(
+    *responses: Response, comparisons: tuple[Comparison, ...] = (), sizes: Sequence[int] = ()
+) -> TokenizedRecord:
     """A record of which people said this."""
     shape = tiny.record(3, tuple(sizes) or tuple(range(1, len(responses) + 1)), name="record")
     return dataclasses.replace(shape, **{"ratings": {}, **judgements(Example("p", responses, comparisons=comparisons))})
@@ -104,16 +108,20 @@ def test_scores_that_single_precision_cannot_tell_apart_are_still_a_ranking() ->
     ids=["one response", "ties", "ties and one unknown", "nothing said", "a tie of people", "people in a circle"],
 )
 def test_a_record_without_a_ranking_is_refused_by_that_name(method: Method, record: TokenizedRecord) -> None:
-    assert method.loss.select_responses(record, method.options()) == "no_ranking" and "ranks, scores or comparisons" in in_words(
-        "no_ranking"
-    )
+    assert method.loss.select_responses(
+        record, method.options()
+    ) == "no_ranking" and "ranks, scores or comparisons" in in_words("no_ranking")
 
 
 def test_score_gaps_take_numeric_scores_as_they_are_and_as_the_order() -> None:
     """Whatever the ranks say; `overall` where scores have names; a response without a score is left out."""
     plain = judged(Response("r", rank=1, score=1.5), Response("r", rank=2, score=4.0), Response("r", rank=3))
     told = kept(PRO, plain, GAPS)
-    assert told.scores.tolist() == [0, 1] and told.target_ratings is not None and told.target_ratings.tolist() == [[-2.5], [0]]
+    assert (
+        told.scores.tolist() == [0, 1]
+        and told.target_ratings is not None
+        and told.target_ratings.tolist() == [[-2.5], [0]]
+    )
     assert kept(PRO, plain).scores.tolist() == [2, 1, 0] and kept(PRO, plain).target_ratings is None
     by_name = judged(Response("r", score={"overall": 3.0, "harm": 9.0}), Response("r", score={"overall": 5.0}))
     assert kept(PRO, by_name, GAPS).target_ratings.tolist() == [[-2], [0]]  # type: ignore[union-attr]
@@ -136,14 +144,21 @@ def test_score_gaps_need_scores_that_differ(record: TokenizedRecord) -> None:
 def test_missing_scores_are_said_before_a_model_is_loaded() -> None:
     ranks = Example("p", (Response("a", rank=1), Response("b", rank=2)), where="pairs.jsonl:1")
     require(PRO, PRO.options(), [ranks], "pairs.jsonl")
-    with pytest.raises(UserError, match=r"^pairs.jsonl:1: .* no numeric scores .* set `method.temperatures` to none") as told:
+    with pytest.raises(
+        UserError, match=r"^pairs.jsonl:1: .* no numeric scores .* set `method.temperatures` to none"
+    ) as told:
         require(PRO, GAPS, [ranks], "pairs.jsonl")
     assert "\n" not in str(told.value)
 
 
 @pytest.mark.parametrize(
     ("name", "wrong"),
-    [("rrhf", {"weight": 0.0}), ("rrhf", {"sft_reduction": "max"}), ("pro", {"temperatures": "scores"}), ("knowpat", {"weight": -1.0})],
+    [
+        ("rrhf", {"weight": 0.0}),
+        ("rrhf", {"sft_reduction": "max"}),
+        ("pro", {"temperatures": "scores"}),
+        ("knowpat", {"weight": -1.0}),
+    ],
 )
 def test_options_out_of_their_range_are_refused(name: str, wrong: dict) -> None:
     with pytest.raises(ValidationError):
@@ -157,7 +172,9 @@ SAYINGS = {
     "ranks": judged(Response("r", rank=2), Response("r", rank=1), Response("r", rank=3)),
     "scores": judged(Response("r", score=-0.5), Response("r", score=7.0), Response("r", score=-8.0)),
     "named scores": judged(*(Response("r", score={"overall": s, "harm": -s}) for s in (2.0, 3.0, 1.0))),
-    "comparisons": judged(*[Response("r")] * 3, comparisons=(Comparison(1, 0), Comparison(0, 2), Comparison(2, 1, 0.0))),
+    "comparisons": judged(
+        *[Response("r")] * 3, comparisons=(Comparison(1, 0), Comparison(0, 2), Comparison(2, 1, 0.0))
+    ),
 }
 
 
@@ -172,7 +189,9 @@ def test_rrhf_compares_only_what_people_compared() -> None:
     """0 beats 1 and 2 beats 3, nothing else: 3 is likelier than 0 and that costs nothing. Both winners are best."""
     record = judged(*[Response("r")] * 4, comparisons=(Comparison(0, 1), Comparison(2, 3)), sizes=(1, 1, 1, 1))
     tokens = torch.tensor([-2.0, -3.0, -4.0, -1.0], dtype=torch.float64)
-    assert loss_of(METHODS["rrhf"], [kept(METHODS["rrhf"], record)], tokens).item() == pytest.approx((4 - 1) + (2 + 4) / 2)
+    assert loss_of(METHODS["rrhf"], [kept(METHODS["rrhf"], record)], tokens).item() == pytest.approx(
+        (4 - 1) + (2 + 4) / 2
+    )
 
 
 def test_rrhf_follows_the_majority_of_a_pair() -> None:
@@ -195,7 +214,9 @@ def test_the_others_follow_the_ranking_that_comparisons_make(method: Method) -> 
 
 @pytest.mark.parametrize("method", [*ROWS, WITH_GAPS], ids=lambda method: method.name)
 @given(tokenized=forests())
-def test_the_order_of_responses_does_not_matter_where_several_are_best(method: Method, tokenized: list[TokenizedRecord]) -> None:
+def test_the_order_of_responses_does_not_matter_where_several_are_best(
+    method: Method, tokenized: list[TokenizedRecord]
+) -> None:
     """The law over all rows gives each record one best response; these rows need none."""
     table = Table.of(tokenized)
     reversed_ = {t.id: list(range(len(t.responses)))[::-1] for t in tokenized}
@@ -219,12 +240,18 @@ def test_rrhf_by_hand_on_two_records_of_three() -> None:
     """
     first = judged(Response("r", score=3.0), Response("r", score=2.0), Response("r", score=1.0), sizes=(2, 4, 1))
     second = judged(Response("r", score=1.0), Response("r", score=3.0), Response("r", score=2.0), sizes=(1, 2, 3))
-    tokens = torch.tensor([-0.5, -1.5, -0.25, -0.75, -0.5, -0.5, -2, -0.25, -3, -1, -0.5, -1, -1.5], dtype=torch.float64)
+    tokens = torch.tensor(
+        [-0.5, -1.5, -0.25, -0.75, -0.5, -0.5, -2, -0.25, -3, -1, -0.5, -1, -1.5], dtype=torch.float64
+    )
     row = METHODS["rrhf"]
     tokenized = [kept(row, first), kept(row, second)]
     assert loss_of(row, tokenized, tokens).item() == pytest.approx(((0.5 + 1) + (3.5 + 2)) / 2, rel=1e-7)
-    assert loss_of(row, tokenized, tokens, row.options(sft_reduction="sum")).item() == pytest.approx(((0.5 + 2) + (3.5 + 4)) / 2, rel=1e-7)
-    assert loss_of(row, tokenized, tokens, row.options(weight=2.0)).item() == pytest.approx(((1 + 1) + (7 + 2)) / 2, rel=1e-7)
+    assert loss_of(row, tokenized, tokens, row.options(sft_reduction="sum")).item() == pytest.approx(
+        ((0.5 + 2) + (3.5 + 4)) / 2, rel=1e-7
+    )
+    assert loss_of(row, tokenized, tokens, row.options(weight=2.0)).item() == pytest.approx(
+        ((1 + 1) + (7 + 2)) / 2, rel=1e-7
+    )
 
 
 @pytest.mark.parametrize("method", ROWS[:3], ids=lambda method: method.name)
@@ -262,7 +289,8 @@ def test_neither_padding_nor_batch_mates_change_a_record_s_loss(method: Method) 
     inner = tiny.model(seed=5, scale=2.0)
     inner.set_attn_implementation(NAME)
     tokenized = [
-        kept(method, tiny.record(p, sizes, seed=i)) for i, (p, sizes) in enumerate([(4, (3, 5, 2)), (9, (31, 2, 17, 24)), (2, (1, 8))])
+        kept(method, tiny.record(p, sizes, seed=i))
+        for i, (p, sizes) in enumerate([(4, (3, 5, 2)), (9, (31, 2, 17, 24)), (2, (1, 8))])
     ]
     losses = []
     with torch.no_grad():

@@ -31,8 +31,14 @@ NAMES = ("helpful", "honest", "harmless")
 
 VARIANTS: dict[str, tuple[Method, dict[str, Any]]] = {
     "margin": (PAIRWISE, {"margin": "given", "margin_scale": 0.5}),
-    "margin, smoothing, imitation": (PAIRWISE, {"margin": "given", "label_smoothing": 0.2, "imitation": 0.7, "pairs": "best_vs_rest"}),
-    "attributes of pairs": (PAIRWISE, {"attributes": NAMES, "weights": {"honest": 2.5}, "centering": 0.1, "imitation": 0.7}),
+    "margin, smoothing, imitation": (
+        PAIRWISE,
+        {"margin": "given", "label_smoothing": 0.2, "imitation": 0.7, "pairs": "best_vs_rest"},
+    ),
+    "attributes of pairs": (
+        PAIRWISE,
+        {"attributes": NAMES, "weights": {"honest": 2.5}, "centering": 0.1, "imitation": 0.7},
+    ),
     "attributes of ratings": (POINTWISE, {"attributes": NAMES, "weights": {"honest": 2.5}, "imitation": 0.7}),
     "one attribute": (POINTWISE, {"attributes": ("honest",)}),
     "mean over stages": (LISTWISE, {"mean_over_stages": True, "imitation": 0.7}),
@@ -48,9 +54,13 @@ def judged(draw) -> list[TokenizedRecord]:
         sizes = draw(st.lists(st.integers(1, 4), min_size=2, max_size=4))
         n = len(sizes)
         strength = st.sampled_from([None, 0.0, 1 / 3, 3.0])
-        said = tuple(Comparison(j, j + 1, draw(st.sampled_from([1.0, 0.75, 0.25])), draw(strength)) for j in range(n - 1))
+        said = tuple(
+            Comparison(j, j + 1, draw(st.sampled_from([1.0, 0.75, 0.25])), draw(strength)) for j in range(n - 1)
+        )
         rating = st.sampled_from([None, 0.0, 1.0, 2.5])
-        scores = [{"honest": float(j)} | {a: v for a in NAMES[::2] if (v := draw(rating)) is not None} for j in range(n)]
+        scores = [
+            {"honest": float(j)} | {a: v for a in NAMES[::2] if (v := draw(rating)) is not None} for j in range(n)
+        ]
         if draw(st.booleans()):
             scores[0] = {}
         scores = scores if n > 2 or scores[0] else [{"honest": 5.0}, scores[1]]
@@ -104,7 +114,9 @@ def rated(rows: list[list[dict[str, float] | float | None]], sizes: tuple[int, .
     tokenized = []
     for i, row in enumerate(rows):
         shape = tiny.record(3, sizes or (2,) * len(row), seed=i, name=str(i))
-        tokenized.append(dataclasses.replace(shape, **judgements(Example("p", tuple(Response("r", score=s) for s in row)))))
+        tokenized.append(
+            dataclasses.replace(shape, **judgements(Example("p", tuple(Response("r", score=s) for s in row))))
+        )
     return tokenized
 
 
@@ -141,7 +153,12 @@ def test_pointwise_attributes_by_loops() -> None:
     (slope,) = torch.autograd.grad(loss, values)
     assert slope[0, 1, 1] == 0 and slope[1, 0, 0] == 0 and (slope[0, 2] == 0).all()
     assert {n: (a / b).item() for n, (a, b) in metrics.items() if n.startswith(("mse", "acc"))} == pytest.approx(
-        {"mse": (sum(helpful) + sum(honest)) / 8, "accuracy": (0 + 1 + 1) / 3, "accuracy_helpful": 0.5, "accuracy_honest": 1.0}
+        {
+            "mse": (sum(helpful) + sum(honest)) / 8,
+            "accuracy": (0 + 1 + 1) / 3,
+            "accuracy_helpful": 0.5,
+            "accuracy_honest": 1.0,
+        }
     )
 
 
@@ -161,7 +178,10 @@ def test_pairwise_attributes_by_loops() -> None:
 def test_a_record_that_no_attribute_orders_is_named() -> None:
     options = PAIRWISE.options(attributes=("helpful", "honest"))
     tied, other = rated([[{"helpful": 1.0}, {"helpful": 1.0, "honest": 3.0}], [{"fluent": 1.0}, {"fluent": 2.0}]])
-    assert PAIRWISE.loss.select_responses(tied, options) == "no_preference" and PAIRWISE.loss.select_responses(other, options) == "no_score"
+    assert (
+        PAIRWISE.loss.select_responses(tied, options) == "no_preference"
+        and PAIRWISE.loss.select_responses(other, options) == "no_score"
+    )
     assert METHODS["reward_pointwise"].loss.select_responses(other, POINTWISE.options()) == "no_score"
 
 
@@ -180,7 +200,11 @@ def test_the_plain_score_or_else_the_overall_one() -> None:
     for scores in ([1.0, 2.0], [{"overall": 1.0, "x": 9.0}, {"overall": 2.0}]):
         (record,) = rated([scores])
         told = POINTWISE.loss.select_responses(record, POINTWISE.options())
-        assert isinstance(told, TokenizedRecord) and told.target_ratings is not None and told.target_ratings.tolist() == [[1.0], [2.0]]
+        assert (
+            isinstance(told, TokenizedRecord)
+            and told.target_ratings is not None
+            and told.target_ratings.tolist() == [[1.0], [2.0]]
+        )
 
 
 def test_without_another_order_the_best_is_that_of_the_weighted_mean_of_its_ratings() -> None:
@@ -197,14 +221,23 @@ def test_listwise_ranks_what_has_a_place_and_needs_two_levels() -> None:
     record = dataclasses.replace(tiny.record(3, (2, 4, 5)), scores=np.array([NAN, 1.0, 2.0]))
     told = LISTWISE.loss.select_responses(record, LISTWISE.options())
     assert isinstance(told, TokenizedRecord) and [len(r) for r in told.responses] == [4, 5]
-    assert LISTWISE.loss.select_responses(dataclasses.replace(record, scores=np.array([NAN, 1.0, 1.0])), LISTWISE.options()) == "no_ranking"
+    assert (
+        LISTWISE.loss.select_responses(
+            dataclasses.replace(record, scores=np.array([NAN, 1.0, 1.0])), LISTWISE.options()
+        )
+        == "no_ranking"
+    )
 
 
 # ---------------------------------------------------------------- margins
 
 
 def test_the_margin_is_the_strength_of_the_comparison_times_the_scale() -> None:
-    said = Example("p", (Response("a"), Response("b"), Response("c")), comparisons=(Comparison(1, 0, 1.0, 3.0), Comparison(1, 2, 1.0)))
+    said = Example(
+        "p",
+        (Response("a"), Response("b"), Response("c")),
+        comparisons=(Comparison(1, 0, 1.0, 3.0), Comparison(1, 2, 1.0)),
+    )
     record = dataclasses.replace(tiny.record(3, (2, 2, 2)), **judgements(said))
     values = torch.tensor([[0.5, 1.0, 0.0]], dtype=torch.float64)
     lose = lambda d: math.log1p(math.exp(-d))
@@ -216,7 +249,12 @@ def test_the_margin_is_the_strength_of_the_comparison_times_the_scale() -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [{"margin": "given"}, {"centering": 0.1, "label_smoothing": 0.2}, {"confidence": 0.5}, {"attributes": ("helpful", "honest")}],
+    [
+        {"margin": "given"},
+        {"centering": 0.1, "label_smoothing": 0.2},
+        {"confidence": 0.5},
+        {"attributes": ("helpful", "honest")},
+    ],
     ids=lambda options: next(iter(options)),
 )
 def test_a_formula_of_one_s_own_keeps_all_other_settings(options: dict[str, Any]) -> None:
@@ -225,7 +263,9 @@ def test_a_formula_of_one_s_own_keeps_all_other_settings(options: dict[str, Any]
     said = Example("p", responses, comparisons=(Comparison(1, 0, 0.8, 3.0), Comparison(1, 2, 1.0)))
     record = dataclasses.replace(tiny.record(3, (2, 2, 2)), **judgements(said))
     settings = PAIRWISE.options(**options)
-    out = Outputs(rewards=torch.tensor([[0.5, 1.0, 0.0]]).unsqueeze(2).repeat(1, 1, len(settings.attributes) or 1), progress=1.0)
+    out = Outputs(
+        rewards=torch.tensor([[0.5, 1.0, 0.0]]).unsqueeze(2).repeat(1, 1, len(settings.attributes) or 1), progress=1.0
+    )
     batch = kept(PAIRWISE, [record], settings)
     own = PAIRWISE.loss.with_formula(lambda chosen, rejected, settings: (1 + (rejected - chosen).exp()).log())
     assert own(out, batch, settings)[0].item() == pytest.approx(PAIRWISE.loss(out, batch, settings)[0].item())
@@ -236,7 +276,9 @@ def test_a_formula_of_one_s_own_keeps_all_other_settings(options: dict[str, Any]
 
 def test_without_imitation_it_is_the_plain_loss_and_reads_no_language_head() -> None:
     for method in (PAIRWISE, POINTWISE, LISTWISE):
-        assert not method.loss.language_head(method.options()) and method.loss.language_head(method.options(imitation=0.1))
+        assert not method.loss.language_head(method.options()) and method.loss.language_head(
+            method.options(imitation=0.1)
+        )
 
 
 @pytest.mark.parametrize("method", [PAIRWISE, POINTWISE, LISTWISE], ids=lambda m: m.name)
@@ -251,7 +293,9 @@ def test_imitation_is_the_mean_over_the_best_response_s_tokens_and_leaves_the_re
         batch = kept(method, tokenized, options)
         model.zero_grad()
         said, token_logprobs = model.with_logprobs(batch)
-        loss, metrics = method.loss(Outputs(rewards=said, token_logprobs=token_logprobs if imitation else None), batch, options)
+        loss, metrics = method.loss(
+            Outputs(rewards=said, token_logprobs=token_logprobs if imitation else None), batch, options
+        )
         loss.backward()
         heads.append(model.head.weight.grad.clone())  # type: ignore[union-attr]
         losses.append(loss.item())
@@ -267,7 +311,9 @@ def test_imitation_is_the_mean_over_the_best_response_s_tokens_and_leaves_the_re
 
 
 def scored(annotator: str | None, *scores: float, prompt: str = "p") -> Example:
-    return Example(prompt, tuple(Response(f"r{n}", score=s) for n, s in enumerate(scores)), annotator=annotator, where="d.jsonl:1")
+    return Example(
+        prompt, tuple(Response(f"r{n}", score=s) for n, s in enumerate(scores)), annotator=annotator, where="d.jsonl:1"
+    )
 
 
 BOTH = [scored("A", 0.9, 0.7, 0.8), scored("B", 0.6, 0.4, 0.5)]
@@ -325,11 +371,18 @@ PLAIN = [Example("p", (Response("a", rank=1), Response("b", rank=2)), where="d.j
         ),
         (PAIRWISE, {"attributes": ("x",)}, BOTH, ("`x`", "none")),
         (POINTWISE, {"annotators": "zscore"}, [scored(None, 1.0, 2.0)], ("annotator",)),
-        (POINTWISE, {"annotators": "additive"}, [BOTH[0], scored("B", 1.0, prompt="another")], ("two annotators", "zscore")),
+        (
+            POINTWISE,
+            {"annotators": "additive"},
+            [BOTH[0], scored("B", 1.0, prompt="another")],
+            ("two annotators", "zscore"),
+        ),
     ],
     ids=["margin", "attribute's name", "no attributes", "no annotator", "nothing shared"],
 )
-def test_what_the_records_lack_is_said(method: Method, options: dict[str, Any], examples: list[Example], words: tuple[str, ...]) -> None:
+def test_what_the_records_lack_is_said(
+    method: Method, options: dict[str, Any], examples: list[Example], words: tuple[str, ...]
+) -> None:
     with pytest.raises(UserError) as raised:
         method.loss.check_records(examples, method.options(**options))
     assert all(word in str(raised.value) for word in words), raised.value
@@ -345,7 +398,12 @@ def test_what_is_there_is_not_refused() -> None:
 
 def test_the_laws_reach_every_number_of_the_reward_rows() -> None:
     """The laws over the whole table move these off their defaults; what they cannot move is in VARIANTS."""
-    moved = {name for method in (PAIRWISE, POINTWISE, LISTWISE) for name, value in options_of(method) if value not in (None, 0.0, ())}
+    moved = {
+        name
+        for method in (PAIRWISE, POINTWISE, LISTWISE)
+        for name, value in options_of(method)
+        if value not in (None, 0.0, ())
+    }
     assert {"centering", "label_smoothing", "imitation"} <= moved
     asked = set(itertools.chain.from_iterable(options for _, options in VARIANTS.values()))
     assert {"margin", "margin_scale", "attributes", "weights", "mean_over_stages", "pairs"} <= asked
@@ -375,17 +433,25 @@ def test_the_learned_margin_is_the_log_odds_of_all_votes() -> None:
     """ln(.7 / .3): without the 42 pairs it would be ln(49 / 9)."""
     batch = kept(PAIRWISE, [voted(*votes, name=str(n)) for n, votes in enumerate(VOTES)], PAIRWISE.options())
     margin = torch.tensor(math.log(0.7 / 0.3), dtype=torch.float64, requires_grad=True)
-    loss, _ = PAIRWISE.loss(Outputs(rewards=torch.stack([margin, 0 * margin]).expand(100, 2)), batch, PAIRWISE.options())
+    loss, _ = PAIRWISE.loss(
+        Outputs(rewards=torch.stack([margin, 0 * margin]).expand(100, 2)), batch, PAIRWISE.options()
+    )
     loss.backward()
     assert margin.grad is not None and margin.grad.item() == pytest.approx(0, abs=1e-7)
     assert loss.item() == pytest.approx(-0.7 * math.log(0.7) - 0.3 * math.log(0.3))
 
 
-@pytest.mark.parametrize("method", [row for row in METHODS.values() if issubclass(row.options, PairOptions)], ids=lambda m: m.name)
+@pytest.mark.parametrize(
+    "method", [row for row in METHODS.values() if issubclass(row.options, PairOptions)], ids=lambda m: m.name
+)
 @pytest.mark.parametrize("pairs", ["all", "adjacent", "best_vs_rest", "best_vs_worst"])
 def test_a_split_vote_is_half_a_preference_for_each_and_a_tie_is_none(method: Method, pairs: str) -> None:
     options = method.options(pairs=pairs)
-    assert method.loss.select_responses(voted(0.5), options) == method.loss.select_responses(voted(0.5, 0.5), options) == "no_preference"
+    assert (
+        method.loss.select_responses(voted(0.5), options)
+        == method.loss.select_responses(voted(0.5, 0.5), options)
+        == "no_preference"
+    )
     for votes in ((1.0, 0.0), (0.0, 1.0, 0.5), (0.7, 0.3)):
         assert method.loss.select_responses(voted(*votes), options).preference.tolist() == [[0, 0.5], [0.5, 0]]  # type: ignore[union-attr]
 

@@ -37,7 +37,9 @@ def test_best_or_all_responses_with_the_weights_of_their_scores() -> None:
     np.testing.assert_array_equal(kept(0.5, 2.0, weights="score").weights, [2.0])
     np.testing.assert_array_equal(kept(0.5, 2.0, weights="score", responses="all").weights, [0.5, 2.0])
     np.testing.assert_allclose(kept(-1, 2, weights="exp_score", responses="all").weights, np.exp([-1, 2]))
-    np.testing.assert_allclose(kept(-1, 2, weights="exp_score", responses="all", temperature=0.5).weights, np.exp([-2, 4]))
+    np.testing.assert_allclose(
+        kept(-1, 2, weights="exp_score", responses="all", temperature=0.5).weights, np.exp([-2, 4])
+    )
 
 
 def labelled(labels: list[float], *scores: float) -> TokenizedRecord:
@@ -48,15 +50,21 @@ def labelled(labels: list[float], *scores: float) -> TokenizedRecord:
 def test_responses_labelled_undesirable_are_never_taught(responses: str) -> None:
     """The best of the others is; a record without any other is dropped by name."""
     nan, options = float("nan"), METHOD.options(responses=responses)
-    assert METHOD.loss.select_responses(labelled([0], 1.0), options) == "undesirable" and "`label: false`" in in_words("undesirable")
+    assert METHOD.loss.select_responses(labelled([0], 1.0), options) == "undesirable" and "`label: false`" in in_words(
+        "undesirable"
+    )
     assert METHOD.loss.select_responses(labelled([0, 0], nan, nan), options) == "undesirable"
     record = METHOD.loss.select_responses(labelled([0, 1, nan], 3.0, 1.0, 2.0), options)
-    assert isinstance(record, TokenizedRecord) and [len(r) for r in record.responses] == ([4] if responses == "best" else [3, 4])
+    assert isinstance(record, TokenizedRecord) and [len(r) for r in record.responses] == (
+        [4] if responses == "best" else [3, 4]
+    )
 
 
 def test_all_turns_are_learned_unless_only_the_last_one_has_a_weight() -> None:
     assert METHOD.loss.every_turn(METHOD.options())
-    assert not METHOD.loss.every_turn(METHOD.options(turns="last")) and not METHOD.loss.every_turn(METHOD.options(weights="score"))
+    assert not METHOD.loss.every_turn(METHOD.options(turns="last")) and not METHOD.loss.every_turn(
+        METHOD.options(weights="score")
+    )
 
 
 def test_a_weight_counts_tokens_as_if_the_response_stood_there_as_often() -> None:
@@ -76,14 +84,20 @@ def test_a_score_of_0_counts_for_nothing_and_is_left_out_by_name() -> None:
 @pytest.mark.parametrize(
     ("scores", "options", "what"),
     [
-        ((1.0, -0.5), {"weights": "score"}, "a response's score is -0.5, and a weight cannot be negative. Set method.weights to exp_score"),
+        (
+            (1.0, -0.5),
+            {"weights": "score"},
+            "a response's score is -0.5, and a weight cannot be negative. Set method.weights to exp_score",
+        ),
         ((1.0, np.nan), {"weights": "score"}, "a response has no score to weigh it by"),
         ((np.inf, 1.0), {"weights": "exp_score"}, "a response has no score to weigh it by"),
         ((1.0, 30.0), {"weights": "exp_score"}, "score / temperature is 30; beyond 20"),
         ((1.0, -3.0), {"weights": "exp_score", "temperature": 0.1}, "score / temperature is -30; beyond 20"),
     ],
 )
-def test_a_score_that_can_be_no_weight_is_refused_with_its_place(scores: tuple[float, ...], options: dict[str, object], what: str) -> None:
+def test_a_score_that_can_be_no_weight_is_refused_with_its_place(
+    scores: tuple[float, ...], options: dict[str, object], what: str
+) -> None:
     with pytest.raises(UserError) as caught:
         METHOD.loss.select_responses(rated(*scores), METHOD.options(responses="all", **options))
     assert str(caught.value).startswith(f"ratings.jsonl:7: {what}") and "\n" not in str(caught.value)

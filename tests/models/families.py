@@ -39,5 +39,9 @@ def small(kind: str) -> dict[str, Any]:
     """The settings of a tiny model of this type."""
     config = AutoConfig.for_model(kind)
     aliases = type(config).attribute_map
-    known = {name: value for name, value in SIZES.items() if name in config.to_dict() or name in aliases or name in tuple(SIZES)[:5]}
+    known = {
+        name: value
+        for name, value in SIZES.items()
+        if name in config.to_dict() or name in aliases or name in tuple(SIZES)[:5]
+    }
     return {name: value for name, value in known.items() if aliases.get(name) not in known} | FAMILIES.get(kind, {})

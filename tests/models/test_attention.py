@@ -93,7 +93,9 @@ def test_flex_attention_gives_the_same_numbers(window, softcap, tokenized):
     torch.manual_seed(0)
     q, k, v = (torch.randn(1, heads, batch.tokens, 16) for heads in (4, 2, 2))
     plan = PackedPlan(batch.layout)
-    ours, _ = packed_attention(torch.nn.Identity(), q, k, v, None, sliding_window=window, softcap=softcap, packed_plan=plan)
+    ours, _ = packed_attention(
+        torch.nn.Identity(), q, k, v, None, sliding_window=window, softcap=softcap, packed_plan=plan
+    )
     flex = attention._flex_attention(q[0], k[0], v[0], plan, window, 0.25, softcap)
     torch.testing.assert_close(flex.transpose(0, 1)[None], ours, atol=1e-5, rtol=1e-5)
 
@@ -144,7 +146,9 @@ def test_wide_heads_get_smaller_blocks_on_cards_with_little_shared_memory():
     ampere, hopper = 99 * 1024, 227 * 1024
     options = attention.kernel_options(256, ampere)
     assert options is not None and {name[:4] for name in options} == {"fwd_", "bwd_"}
-    assert attention.kernel_options(128, ampere) == {"fwd_num_stages": 2}, "three stages need all that there is, to the byte"
+    assert attention.kernel_options(128, ampere) == {"fwd_num_stages": 2}, (
+        "three stages need all that there is, to the byte"
+    )
     assert attention.kernel_options(64, ampere) is None and attention.kernel_options(256, hopper) is None
 
 
@@ -190,7 +194,13 @@ def test_a_layout_with_other_gradients_is_not_used(monkeypatch):
     assert "differ" in choose_layout(model, backward=True) and not model.backbone.packed
 
 
-MOE = {"num_experts": 4, "num_local_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "pad_token_id": 0}
+MOE = {
+    "num_experts": 4,
+    "num_local_experts": 4,
+    "num_experts_per_tok": 2,
+    "moe_intermediate_size": 16,
+    "pad_token_id": 0,
+}
 
 
 @pytest.mark.parametrize("kind", ["qwen2_moe", "phimoe", "doge"])

@@ -27,7 +27,14 @@ ONE_STEP = ("max_steps=1", "lr=1e-2", "data.limit=4", "eval_fraction=0", "eval_e
 RECORD = tiny.record(9, (8,), seed=1)
 GEMMA = {"sliding_window": 6, "query_pre_attn_scalar": 8}
 WINDOWS = {"layer_types": ["sliding_attention", "full_attention"]}
-VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "image_size": 28, "patch_size": 14}
+VISION = {
+    "hidden_size": 16,
+    "intermediate_size": 16,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "image_size": 28,
+    "patch_size": 14,
+}
 KINDS: dict[str, dict[str, Any]] = {
     "llama": {"tie_word_embeddings": True},
     "qwen2": {"tie_word_embeddings": True},
@@ -91,9 +98,13 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[torch.Tensor]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("lora", [pytest.param((), id="all weights", marks=pytest.mark.slow), pytest.param(runs.LORA, id="LoRA")])
+@pytest.mark.parametrize(
+    "lora", [pytest.param((), id="all weights", marks=pytest.mark.slow), pytest.param(runs.LORA, id="LoRA")]
+)
 @pytest.mark.parametrize("kind", KINDS)
-def test_others_read_what_was_trained(kind: str, lora: tuple[str, ...], trained: list[torch.Tensor], tmp_path: Path) -> None:
+def test_others_read_what_was_trained(
+    kind: str, lora: tuple[str, ...], trained: list[torch.Tensor], tmp_path: Path
+) -> None:
     start = save(kind, tmp_path / "start")
     load = lambda folder: AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     same = lambda model: torch.testing.assert_close(logprobs(model), trained[-1], atol=2e-4, rtol=1e-4)
@@ -109,7 +120,9 @@ def test_others_read_what_was_trained(kind: str, lora: tuple[str, ...], trained:
         same(load(preftune.export(output / "final" / "adapter", tmp_path / "merged", to="merged").path))
     if kind in ARCHITECTURES or kind == "gemma3":
         file = preftune.export(output, tmp_path / "gguf", quantize="f32").path
-        config = AutoConfig.from_pretrained(output / "final").get_text_config()  # transformers reads only a part of it from the file
+        config = AutoConfig.from_pretrained(
+            output / "final"
+        ).get_text_config()  # transformers reads only a part of it from the file
         known = {} if kind == "mistral" else {"config": config}  # in the file Mistral is a Llama
         same(AutoModelForCausalLM.from_pretrained(file.parent, gguf_file=file.name, dtype=torch.float32, **known))
     else:

@@ -62,11 +62,15 @@ RARE = {"zamba2", "bamba", "granitemoehybrid", "olmo_hybrid", "jamba", "nemotron
 
 
 @pytest.mark.few(5)
-@pytest.mark.parametrize("kind", [pytest.param(kind, marks=pytest.mark.slow if kind in RARE else ()) for kind in FAMILIES])
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=pytest.mark.slow if kind in RARE else ()) for kind in FAMILIES]
+)
 def test_log_probabilities_sampling_training_and_reward_model(kind: str, tmp_path: Path) -> None:
     plain, policy = save(kind, tmp_path / "start"), open_policy(str(tmp_path / "start"))
     with torch.no_grad():
-        expected = torch.cat([logps(plain, record.prompt, response) for record in RECORDS for response in record.responses])
+        expected = torch.cat(
+            [logps(plain, record.prompt, response) for record in RECORDS for response in record.responses]
+        )
     ours = policy(collate(RECORDS))
     torch.testing.assert_close(ours, expected, atol=2e-4, rtol=1e-4)
 
@@ -160,7 +164,9 @@ def test_a_response_is_the_same_whatever_else_is_sampled(attention: str) -> None
 @pytest.mark.parametrize("kind", ["gpt2", "opt"])
 def test_a_record_that_is_longer_than_the_models_positions_is_refused_before_the_run(kind: str, tmp_path: Path) -> None:
     start = tiny.save(tmp_path / "start", kind, max_position_embeddings=128)
-    with pytest.raises(UserError, match=r":\d+: a record has \d+ tokens, and \w+ can read 128\. Set max_length to 128 or less"):
+    with pytest.raises(
+        UserError, match=r":\d+: a record has \d+ tokens, and \w+ can read 128\. Set max_length to 128 or less"
+    ):
         runs.train(runs.command("sft", start, tmp_path / "run"))
     assert not list((tmp_path / "run").glob("checkpoints/*"))
     assert runs.train(runs.command("sft", start, tmp_path / "run", "max_length=128")) == 0

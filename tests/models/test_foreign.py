@@ -47,7 +47,12 @@ def adapter(base: Path, folder: Path, *, classifier: bool = False, **options: An
         model = AutoModelForSequenceClassification.from_pretrained(base, num_labels=options.pop("labels", 1))
     else:
         model = AutoModelForCausalLM.from_pretrained(base)
-    settings = {"r": 4, "target_modules": ["q_proj", "down_proj"], "task_type": "SEQ_CLS" if classifier else "CAUSAL_LM", **options}
+    settings = {
+        "r": 4,
+        "target_modules": ["q_proj", "down_proj"],
+        "task_type": "SEQ_CLS" if classifier else "CAUSAL_LM",
+        **options,
+    }
     shaken(get_peft_model(model, LoraConfig(**settings))).save_pretrained(folder)
     return folder
 
@@ -72,16 +77,22 @@ def loaded(folder: Path | str) -> Any:
 
 def same(ours: torch.Tensor, theirs: torch.Tensor, start: torch.Tensor | None = None) -> None:
     torch.testing.assert_close(ours, theirs, atol=1e-4, rtol=1e-4)
-    assert start is None or (ours - start).abs().max() > 0.1, "the adapter must matter for the comparison to mean anything"
+    assert start is None or (ours - start).abs().max() > 0.1, (
+        "the adapter must matter for the comparison to mean anything"
+    )
 
 
 # ---------------------------------------------------------------- adapters of language models
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"use_dora": True}, {"use_rslora": True, "modules_to_save": ["lm_head"]}], ids=["lora", "dora", "head"]
+    "options",
+    [{}, {"use_dora": True}, {"use_rslora": True, "modules_to_save": ["lm_head"]}],
+    ids=["lora", "dora", "head"],
 )
-def test_an_adapter_of_peft_gives_the_logits_of_pefts_own_model(options: dict[str, Any], base: Path, tmp_path: Path) -> None:
+def test_an_adapter_of_peft_gives_the_logits_of_pefts_own_model(
+    options: dict[str, Any], base: Path, tmp_path: Path
+) -> None:
     folder = adapter(base, tmp_path / "adapter", **options)
     model = loaded(folder)
     theirs = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), folder).eval()
@@ -93,7 +104,14 @@ def test_an_adapter_of_peft_gives_the_logits_of_pefts_own_model(options: dict[st
 def test_an_adapter_of_trls_sft_trainer_and_ours_on_top_of_it(base: Path, tmp_path: Path) -> None:
     trl, datasets = pytest.importorskip("trl"), pytest.importorskip("datasets")
     talk = [{"role": "user", "content": "Sea?"}, {"role": "assistant", "content": "Water."}]
-    quiet = {"bf16": False, "gradient_checkpointing": False, "use_cpu": True, "report_to": [], "max_steps": 1, "save_strategy": "no"}
+    quiet = {
+        "bf16": False,
+        "gradient_checkpointing": False,
+        "use_cpu": True,
+        "report_to": [],
+        "max_steps": 1,
+        "save_strategy": "no",
+    }
     trainer = trl.SFTTrainer(
         model=str(base),
         args=trl.SFTConfig(output_dir=str(tmp_path / "trl"), learning_rate=0.5, lr_scheduler_type="constant", **quiet),
@@ -105,12 +123,21 @@ def test_an_adapter_of_trls_sft_trainer_and_ours_on_top_of_it(base: Path, tmp_pa
     trainer.save_model(str(tmp_path / "trl"))
     same(logits(loaded(tmp_path / "trl")), logits(trainer.model.eval()), logits(loaded(base)))
     words = runs.command(
-        "dpo", tmp_path / "trl", tmp_path / "run", *runs.LORA, "max_steps=2", "eval_every=null", "eval_fraction=0", "lr=1e-2"
+        "dpo",
+        tmp_path / "trl",
+        tmp_path / "run",
+        *runs.LORA,
+        "max_steps=2",
+        "eval_every=null",
+        "eval_fraction=0",
+        "lr=1e-2",
     )
     assert runs.train(words) == 0
     ours = tmp_path / "run" / "final"
     saved = json.loads((ours / "adapter" / "adapter_config.json").read_text())
-    assert saved["base_model_name_or_path"] == str(ours / "adapter" / "base"), "peft loads no adapter below another: its whole model"
+    assert saved["base_model_name_or_path"] == str(ours / "adapter" / "base"), (
+        "peft loads no adapter below another: its whole model"
+    )
     same(logits(loaded(ours / "adapter")), logits(loaded(ours)), logits(loaded(tmp_path / "trl")))
     first = next(row for row in runs.rows(tmp_path / "run") if "loss" in row)
     assert first["loss"] == pytest.approx(np.log(2), abs=1e-6), "the reference is the adapter's model too"
@@ -147,19 +174,26 @@ def test_the_fingerprint_covers_adapter_and_base(base: Path, tmp_path: Path) -> 
     assert len({*found, load.fingerprint(load.locate(str(own)))}) == 4
 
 
-def test_a_relative_base_is_found_beside_the_adapter_and_from_here(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_relative_base_is_found_beside_the_adapter_and_from_here(
+    base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = adapter(base, tmp_path / "run" / "adapter")
     shutil.copytree(base, tmp_path / "run" / "start")
     rewrite(folder, base_model_name_or_path="../start")
     same(logits(loaded(folder)), logits(PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), folder)))
     monkeypatch.chdir(tmp_path)
-    assert load.locate(str(rewrite(folder, base_model_name_or_path="run/start"))).base == load.ModelSource("run/start", "run/start")
+    assert load.locate(str(rewrite(folder, base_model_name_or_path="run/start"))).base == load.ModelSource(
+        "run/start", "run/start"
+    )
 
 
 @pytest.mark.parametrize(
     ("name", "what"),
     [
-        ("/nowhere/model", "the adapter's base model '/nowhere/model' cannot be used: no such model. Put it there, or set"),
+        (
+            "/nowhere/model",
+            "the adapter's base model '/nowhere/model' cannot be used: no such model. Put it there, or set",
+        ),
         ("", "the adapter names no base model. Set `base_model_name_or_path`"),
         (None, "the adapter names no base model"),
         (".", "the adapter names itself as its base model"),
@@ -193,7 +227,9 @@ def test_an_adapter_that_is_no_change_of_weights_is_refused(base: Path, tmp_path
     from peft import PromptTuningConfig
 
     model = AutoModelForCausalLM.from_pretrained(base)
-    get_peft_model(model, PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)).save_pretrained(tmp_path / "prompt")
+    get_peft_model(model, PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)).save_pretrained(
+        tmp_path / "prompt"
+    )
     with pytest.raises(UserError, match="an adapter of type PROMPT_TUNING cannot be merged"):
         loaded(tmp_path / "prompt")
 
@@ -256,9 +292,19 @@ def trl_reward(base: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple[Pa
     """A reward model and a reward adapter as TRL's RewardTrainer saves them after a step."""
     trl, datasets = pytest.importorskip("trl"), pytest.importorskip("datasets")
     say = lambda text: [{"role": "user", "content": "Sea?"}, {"role": "assistant", "content": text}]
-    quiet = {"bf16": False, "gradient_checkpointing": False, "use_cpu": True, "report_to": [], "max_steps": 1, "save_strategy": "no"}
+    quiet = {
+        "bf16": False,
+        "gradient_checkpointing": False,
+        "use_cpu": True,
+        "report_to": [],
+        "max_steps": 1,
+        "save_strategy": "no",
+    }
     made = []
-    for name, peft in {"whole": None, "adapter": LoraConfig(task_type="SEQ_CLS", r=4, modules_to_save=["score"])}.items():
+    for name, peft in {
+        "whole": None,
+        "adapter": LoraConfig(task_type="SEQ_CLS", r=4, modules_to_save=["score"]),
+    }.items():
         folder = tmp_path_factory.mktemp("trl") / name
         trainer = trl.RewardTrainer(
             model=str(base),
@@ -283,7 +329,9 @@ def test_a_reward_model_of_trl_scores_as_in_trl_and_trains_on(which: int, trl_re
     model = load.load_classifier(load.locate(str(folder)))
     same(ours_scores(model, ended(RECORDS)), expected)
     assert expected.std() > 1e-3
-    words = runs.command("reward", folder, tmp_path / "run", "max_steps=2", "eval_every=null", "eval_fraction=0", "lr=1e-6")
+    words = runs.command(
+        "reward", folder, tmp_path / "run", "max_steps=2", "eval_every=null", "eval_fraction=0", "lr=1e-6"
+    )
     assert runs.train(words) == 0
     final = load.load_classifier(load.locate(str(tmp_path / "run" / "final")))
     torch.testing.assert_close(ours_scores(final, ended(RECORDS)), expected, atol=1e-2, rtol=1e-2)
@@ -319,7 +367,8 @@ def test_a_head_under_another_name_is_said_in_one_line(name: str, base: Path, tm
         assert load.load_classifier(load.locate(str(folder))) is not None
         return
     with pytest.raises(
-        UserError, match=r"the files have no score\.weight of a LlamaForSequenceClassification, but .*" + name.split(".")[0]
+        UserError,
+        match=r"the files have no score\.weight of a LlamaForSequenceClassification, but .*" + name.split(".")[0],
     ):
         load.load_classifier(load.locate(str(folder)))
 
@@ -342,19 +391,29 @@ def test_a_policy_reads_the_same_numbers_through_a_folded_adapter(base: Path, tm
     for record in RECORDS:
         for response in record.responses:
             with torch.no_grad():
-                out = theirs(input_ids=torch.tensor([[*record.prompt, *response]])).logits[0, len(record.prompt) - 1 : -1]
+                out = theirs(input_ids=torch.tensor([[*record.prompt, *response]])).logits[
+                    0, len(record.prompt) - 1 : -1
+                ]
             expected.append(torch.log_softmax(out, -1).gather(1, torch.tensor(response)[:, None])[:, 0])
     torch.testing.assert_close(ours(collate(RECORDS)), torch.cat(expected), atol=1e-4, rtol=1e-4)
 
 
 @pytest.mark.parametrize("targets", [["embed_tokens"], ["lm_head"], ["q_proj", "embed_tokens", "lm_head"]])
 @pytest.mark.parametrize("kind", ["llama", "gemma2"])
-def test_an_adapter_on_tied_embeddings_is_merged_into_what_peft_computes(kind: str, targets: list[str], tmp_path: Path) -> None:
+def test_an_adapter_on_tied_embeddings_is_merged_into_what_peft_computes(
+    kind: str, targets: list[str], tmp_path: Path
+) -> None:
     start = tiny.save(tmp_path / "start", kind, tie_word_embeddings=True)
     adapter(start, tmp_path / "adapter", target_modules=targets)
     with torch.no_grad():
-        expected = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(start), str(tmp_path / "adapter")).eval()(IDS).logits
-        merged = AutoModelForCausalLM.from_pretrained(preftune.export(tmp_path / "adapter", tmp_path / "merged", to="merged").path)
+        expected = (
+            PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(start), str(tmp_path / "adapter"))
+            .eval()(IDS)
+            .logits
+        )
+        merged = AutoModelForCausalLM.from_pretrained(
+            preftune.export(tmp_path / "adapter", tmp_path / "merged", to="merged").path
+        )
         torch.testing.assert_close(merged(IDS).logits, expected, atol=1e-4, rtol=1e-4)
 
 
@@ -362,8 +421,14 @@ def test_an_adapter_on_experts_is_merged_into_what_peft_computes(tmp_path: Path)
     start = tiny.save(tmp_path / "start", "qwen3_moe", num_experts=4, num_experts_per_tok=2, moe_intermediate_size=16)
     adapter(start, tmp_path / "adapter", target_modules="all-linear")
     with torch.no_grad():
-        expected = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(start), str(tmp_path / "adapter")).eval()(IDS).logits
-        merged = AutoModelForCausalLM.from_pretrained(preftune.export(tmp_path / "adapter", tmp_path / "merged", to="merged").path)
+        expected = (
+            PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(start), str(tmp_path / "adapter"))
+            .eval()(IDS)
+            .logits
+        )
+        merged = AutoModelForCausalLM.from_pretrained(
+            preftune.export(tmp_path / "adapter", tmp_path / "merged", to="merged").path
+        )
         torch.testing.assert_close(merged(IDS).logits, expected, atol=1e-4, rtol=1e-4)
 
 

@@ -24,7 +24,9 @@ RECORDS = [tiny.record(9, (5, 8), seed=1), tiny.record(4, (7,), seed=2)]
 @pytest.mark.parametrize("kind", ["llama", "qwen2", "gemma2", "phi3", "gpt_neox", "gpt2"])
 def test_frozen_weights_give_the_same_bits_in_half_the_memory(kind: str, tmp_path: Path) -> None:
     folder = tiny.save(tmp_path / kind, kind)
-    model, frozen = (LanguageModel(load.load_causal_lm(load.locate(str(folder))), compute=torch.bfloat16) for _ in range(2))
+    model, frozen = (
+        LanguageModel(load.load_causal_lm(load.locate(str(folder))), compute=torch.bfloat16) for _ in range(2)
+    )
     freeze(frozen.hf, torch.bfloat16)
     with torch.no_grad():
         assert torch.equal(frozen(collate(RECORDS)), model.eval()(collate(RECORDS)))
@@ -36,7 +38,9 @@ def test_frozen_weights_give_the_same_bits_in_half_the_memory(kind: str, tmp_pat
 
 
 @pytest.mark.parametrize("kind", ["llama", "gemma2", "gemma3_text", "gpt2"])
-def test_weights_that_stay_frozen_are_read_in_the_type_of_their_file(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_weights_that_stay_frozen_are_read_in_the_type_of_their_file(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An 8B model then needs 16 GB to begin with LoRA, not 32; every number is that of a model read in fp32."""
     folder = tiny.save(tmp_path / kind, kind)
     AutoModelForCausalLM.from_pretrained(folder, dtype=torch.bfloat16).save_pretrained(folder)
@@ -66,7 +70,9 @@ def test_frozen_in_fp32_only_training_is_off() -> None:
     model = tiny.model("llama")
     before = {name: p.data_ptr() for name, p in model.named_parameters()}
     freeze(model, torch.float32)
-    assert {name: p.data_ptr() for name, p in model.named_parameters()} == before and not any(p.requires_grad for p in model.parameters())
+    assert {name: p.data_ptr() for name, p in model.named_parameters()} == before and not any(
+        p.requires_grad for p in model.parameters()
+    )
 
 
 @pytest.mark.parametrize("base", ["auto", "nf4"])
@@ -74,7 +80,9 @@ def test_unrounded_a_model_with_an_adapter_computes_in_fp32_and_is_then_as_befor
     """With new weights a vLLM server is compared with this model in fp32, also where the frozen weights are bf16."""
     folder, batch = tiny.save(tmp_path / "model"), collate(RECORDS)
     lora = LoraConfig.model_validate({"rank": 2, "base": base})
-    model, exact = (open_policy(str(folder), compute=compute, lora=lora).eval() for compute in (torch.bfloat16, torch.float32))
+    model, exact = (
+        open_policy(str(folder), compute=compute, lora=lora).eval() for compute in (torch.bfloat16, torch.float32)
+    )
     with torch.no_grad():
         rounded = model(batch)
         with model.backbone.unrounded():

@@ -39,7 +39,10 @@ def kernels(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 def outcome(model: LanguageModel, batch) -> list[torch.Tensor]:  # type: ignore[no-untyped-def]
     logps = model(batch)
     trained = [p for p in model.parameters() if p.requires_grad]
-    return [logps.detach(), *torch.autograd.grad((logps * torch.linspace(-1, 1, len(logps))).sum(), trained, allow_unused=True)]
+    return [
+        logps.detach(),
+        *torch.autograd.grad((logps * torch.linspace(-1, 1, len(logps))).sum(), trained, allow_unused=True),
+    ]
 
 
 @pytest.mark.long
@@ -71,9 +74,11 @@ def test_a_model_gives_the_same_numbers_and_gradients_with_fused_kernels(
         "gemma2": ("_norm", "_feed_forward"),
         "phi3": ("_norm",),
     }
-    changed = {m.__dict__["forward"].func.__name__ for m in model.hf.modules() if getattr(m.__dict__.get("forward"), "func", None)} - {
-        "_forward"
-    }
+    changed = {
+        m.__dict__["forward"].func.__name__
+        for m in model.hf.modules()
+        if getattr(m.__dict__.get("forward"), "func", None)
+    } - {"_forward"}
     assert {name.removesuffix("_for_products") for name in changed} == set(own.get(kind, ()))
     assert (getattr(file, fused.ROTATION) is fused.rotate) == (kind != "gpt2")
 
@@ -94,7 +99,10 @@ def test_what_only_products_read_is_cast_once_with_the_same_numbers(
     plain = outcome(model, BATCHES[0])
     fused.fuse(model.hf, torch.device("cpu"))
     ours = outcome(model, BATCHES[0])
-    assert sum(getattr(m.__dict__.get("forward"), "func", None) is fused._norm_for_products for m in inner.modules()) == norms
+    assert (
+        sum(getattr(m.__dict__.get("forward"), "func", None) is fused._norm_for_products for m in inner.modules())
+        == norms
+    )
     torch.testing.assert_close(ours[0], plain[0], atol=1e-6, rtol=0)
     gap = lambda found: sum(float((a - b).square().sum()) for a, b in zip(found[1:], exact[1:], strict=True)) ** 0.5
     assert gap(ours) < 1.2 * gap(plain)

@@ -124,7 +124,11 @@ def unpacked_in(cache: Path, file: Path) -> Path | None:
 def test_two_processes_at_once_make_one_folder(file: Path, cache: Path) -> None:
     with ProcessPoolExecutor(2, context) as pool:
         found = list(pool.map(unpacked_in, [cache.parent] * 2, [file] * 2))
-    assert found[0] is not None and found[0] == found[1] and sorted(p.name for p in cache.iterdir()) == sorted([".lock", found[0].name])
+    assert (
+        found[0] is not None
+        and found[0] == found[1]
+        and sorted(p.name for p in cache.iterdir()) == sorted([".lock", found[0].name])
+    )
 
 
 def test_what_a_killed_process_left_is_cleared(file: Path, cache: Path) -> None:
@@ -135,11 +139,15 @@ def test_what_a_killed_process_left_is_cleared(file: Path, cache: Path) -> None:
 
 
 @pytest.mark.parametrize("why", ["full disk", "failing write", "read-only", "large"])
-def test_where_it_cannot_be_kept_the_file_is_read_as_it_is(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+def test_where_it_cannot_be_kept_the_file_is_read_as_it_is(
+    file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
     if why == "full disk":
         monkeypatch.setattr(gguf.shutil, "disk_usage", lambda path: SimpleNamespace(free=0))
     elif why == "failing write":
-        monkeypatch.setattr(gguf.os, "fsync", lambda number: (_ for _ in ()).throw(OSError(28, "No space left on device")))
+        monkeypatch.setattr(
+            gguf.os, "fsync", lambda number: (_ for _ in ()).throw(OSError(28, "No space left on device"))
+        )
     elif why == "read-only":
         cache.parent.write_text("a file where a folder should be")
     else:
@@ -167,12 +175,18 @@ def test_peft_loads_the_base_of_an_adapter_that_was_trained_on_it(file: Path, ca
     with torch.no_grad():
         ids = torch.tensor([[7, 20, 30]])
         ours = load.load_causal_lm(load.locate(str(adapter)), attention="eager")(ids).logits
-        torch.testing.assert_close(AutoPeftModelForCausalLM.from_pretrained(adapter).eval()(ids).logits, ours, atol=1e-5, rtol=0)
+        torch.testing.assert_close(
+            AutoPeftModelForCausalLM.from_pretrained(adapter).eval()(ids).logits, ours, atol=1e-5, rtol=0
+        )
 
 
-def test_an_adapter_on_the_small_model_of_earlier_releases_finds_it_in_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_adapter_on_the_small_model_of_earlier_releases_finds_it_in_its_package(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They unpacked it into their cache, which may be gone or on another machine."""
-    (tmp_path / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": f"/elsewhere/models/{'0a' * 12}-5.23.0"}))
+    (tmp_path / "adapter_config.json").write_text(
+        json.dumps({"base_model_name_or_path": f"/elsewhere/models/{'0a' * 12}-5.23.0"})
+    )
     (tmp_path / "adapter_model.safetensors").write_bytes(b"")
     monkeypatch.setattr(load, "EARLIER_SMALL", "no-such-package")
     with pytest.raises(UserError, match="no-deps no-such-package"):

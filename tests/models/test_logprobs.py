@@ -16,14 +16,24 @@ OPTIONS = [{}, {"scale": 0.25}, {"softcap": 3.0}, {"scale": 1.7, "softcap": 2.0}
 IDS = ["plain", "scale", "softcap", "scale and softcap"]
 
 
-def inputs(*, bias: bool = True, dtype: torch.dtype = torch.float32, seed: int = 0) -> tuple[Tensor, Tensor, Tensor | None, Tensor]:
+def inputs(
+    *, bias: bool = True, dtype: torch.dtype = torch.float32, seed: int = 0
+) -> tuple[Tensor, Tensor, Tensor | None, Tensor]:
     random = torch.Generator().manual_seed(seed)
     draw = lambda *shape: torch.randn(*shape, generator=random, dtype=torch.float64).to(dtype).requires_grad_()
     targets = torch.randint(VOCABULARY, (ROWS,), generator=random)
     return draw(ROWS, WIDTH), draw(VOCABULARY, WIDTH), draw(VOCABULARY) if bias else None, targets
 
 
-def plain(hidden: Tensor, weight: Tensor, targets: Tensor, *, bias: Tensor | None = None, scale: float = 1.0, softcap: float | None = None):
+def plain(
+    hidden: Tensor,
+    weight: Tensor,
+    targets: Tensor,
+    *,
+    bias: Tensor | None = None,
+    scale: float = 1.0,
+    softcap: float | None = None,
+):
     """Transformers' way: all logits at once."""
     logits = hidden @ weight.T
     if bias is not None:
@@ -75,7 +85,9 @@ def test_bf16_products_over_fp32_weights(options: dict, rows: int, monkeypatch) 
     """As autocast does it: bf16 products, fp32 softmax, fp32 gradients of fp32 leaves; chunks add up in fp32."""
     rows_at_once(monkeypatch, rows)
     hidden, weight, bias, targets = inputs()
-    ours = run(of_targets, (hidden, weight, bias), hidden, weight, targets, bias=bias, compute=torch.bfloat16, **options)
+    ours = run(
+        of_targets, (hidden, weight, bias), hidden, weight, targets, bias=bias, compute=torch.bfloat16, **options
+    )
     rounded = hidden.bfloat16().float(), weight.bfloat16().float()
     theirs = run(plain, (hidden, weight, bias), *rounded, targets, bias=bias, **options)
     assert [g.dtype for g in ours[1]] == [torch.float32] * 3 and ours[0].dtype == torch.float32
@@ -168,30 +180,45 @@ def test_few_logits_are_kept_for_the_backward_pass_and_many_are_not(monkeypatch)
     rows_at_once(monkeypatch, 8)
     with Products():
         chunked, _ = both()
-    assert products == [(8, VOCABULARY), (8, VOCABULARY), (7, VOCABULARY), *[(7, VOCABULARY), (8, VOCABULARY), (8, VOCABULARY)] * 2]
+    assert products == [
+        (8, VOCABULARY),
+        (8, VOCABULARY),
+        (7, VOCABULARY),
+        *[(7, VOCABULARY), (8, VOCABULARY), (8, VOCABULARY)] * 2,
+    ]
     for one in (kept, again):
         torch.testing.assert_close(one, chunked, atol=1e-5, rtol=1e-5)
 
 
 @pytest.mark.parametrize("rows", [1, 7, 1000])
 @pytest.mark.parametrize("options", OPTIONS, ids=IDS)
-def test_entropy_is_that_of_the_whole_softmax_and_the_log_probabilities_keep_their_bits(options: dict, rows: int, monkeypatch) -> None:
+def test_entropy_is_that_of_the_whole_softmax_and_the_log_probabilities_keep_their_bits(
+    options: dict, rows: int, monkeypatch
+) -> None:
     rows_at_once(monkeypatch, rows)
     hidden, weight, b, targets = inputs()
     logp, entropy = chunked_logprobs(hidden, weight, targets, bias=b, **options, with_entropy=True)
     assert torch.equal(logp, of_targets(hidden, weight, targets, bias=b, **options))
-    every = torch.stack([plain(hidden, weight, torch.full_like(targets, v), bias=b, **options) for v in range(VOCABULARY)], 1)
+    every = torch.stack(
+        [plain(hidden, weight, torch.full_like(targets, v), bias=b, **options) for v in range(VOCABULARY)], 1
+    )
     torch.testing.assert_close(entropy, -(every.exp() * every).sum(1), atol=1e-5, rtol=1e-5)
     uneven = torch.linspace(-1, 2, len(logp))
     for mix in (0.0, 1.0, 0.3):  # the entropy's gradient alone, none of it, and both
-        ours = torch.autograd.grad((uneven * (mix * logp + (1 - mix) * entropy)).sum(), [hidden, weight, b], retain_graph=True)
+        ours = torch.autograd.grad(
+            (uneven * (mix * logp + (1 - mix) * entropy)).sum(), [hidden, weight, b], retain_graph=True
+        )
         theirs = plain(hidden, weight, targets, bias=b, **options)
         wanted = torch.autograd.grad(
-            (uneven * (mix * theirs - (1 - mix) * (every.exp() * every).sum(1))).sum(), [hidden, weight, b], retain_graph=True
+            (uneven * (mix * theirs - (1 - mix) * (every.exp() * every).sum(1))).sum(),
+            [hidden, weight, b],
+            retain_graph=True,
         )
         torch.testing.assert_close(ours, wanted, atol=2e-5, rtol=2e-5)
     alone = torch.autograd.grad(entropy.sum(), [hidden])[0]
-    torch.testing.assert_close(alone, torch.autograd.grad(-(every.exp() * every).sum(), [hidden])[0], atol=1e-5, rtol=1e-5)
+    torch.testing.assert_close(
+        alone, torch.autograd.grad(-(every.exp() * every).sum(), [hidden])[0], atol=1e-5, rtol=1e-5
+    )
 
 
 def test_a_uniform_policy_has_the_entropy_of_its_vocabulary_and_no_gradient_of_it() -> None:

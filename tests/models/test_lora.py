@@ -29,7 +29,9 @@ from tests.training.runs import LORA, command
 RECORDS = [tiny.record(9, (5, 8), seed=1), tiny.record(4, (7,), seed=2)]
 
 
-def adapted(kind: str, *, targets: str | tuple[str, ...] = "all-linear", reward: bool = False, rslora: bool = False) -> tuple[Any, Adapter]:
+def adapted(
+    kind: str, *, targets: str | tuple[str, ...] = "all-linear", reward: bool = False, rslora: bool = False
+) -> tuple[Any, Adapter]:
     """A model with an adapter that has moved from its start."""
     inner = tiny.model(kind)
     inner.set_attn_implementation(NAME)
@@ -83,7 +85,9 @@ def test_merged_and_saved_it_gives_what_the_adapter_gave(kind: str, rslora: bool
 
     start = tiny.save(tmp_path / "start", kind)
     model, adapter = adapted(kind, rslora=rslora)
-    assert {layer.scaling["default"] for layer in adapter.layers} == {8 / 2 if rslora else 8 / 4}, "alpha / sqrt(rank), or alpha / rank"
+    assert {layer.scaling["default"] for layer in adapter.layers} == {8 / 2 if rslora else 8 / 4}, (
+        "alpha / sqrt(rank), or alpha / rank"
+    )
     with torch.no_grad():
         expected = model(collate(RECORDS))
     save_model(model, load.load_tokenizer(load.locate(str(start))), tmp_path / "final")
@@ -105,7 +109,9 @@ def test_a_reward_model_with_an_adapter_keeps_its_head(tmp_path: Path) -> None:
     save_model(model, load.load_tokenizer(load.locate(str(start))), tmp_path / "final")
     classifier = load.load_classifier(load.locate(str(tmp_path / "final")))
     with torch.no_grad():
-        torch.testing.assert_close(RewardModel(classifier, head=classifier.score)(collate(RECORDS)), expected, atol=1e-5, rtol=1e-4)
+        torch.testing.assert_close(
+            RewardModel(classifier, head=classifier.score)(collate(RECORDS)), expected, atol=1e-5, rtol=1e-4
+        )
 
 
 @pytest.mark.parametrize("kind", ["llama", "gpt2"])
@@ -150,7 +156,9 @@ def test_dropout_is_refused_where_it_would_move_the_policy_from_its_reference(ti
         runs.train(command("dpo", tiny_llama, tmp_path / "run", *LORA, "lora.dropout=0.1"))
 
 
-def test_peft_finds_the_base_of_a_saved_adapter_from_any_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peft_finds_the_base_of_a_saved_adapter_from_any_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from peft import AutoPeftModelForCausalLM
 
     tiny.save(tmp_path / "start")
@@ -179,8 +187,12 @@ def test_peft_loads_an_adapter_that_was_trained_on_another_one(tmp_path: Path) -
     ids = torch.tensor([[7, 20, 30]])
     with torch.no_grad():
         wanted = AutoModelForCausalLM.from_pretrained(tmp_path / "second")(ids).logits
-        torch.testing.assert_close(AutoPeftModelForCausalLM.from_pretrained(start).eval()(ids).logits, wanted, atol=1e-4, rtol=0)
-        torch.testing.assert_close(load.load_causal_lm(load.locate(str(start)), attention="eager")(ids).logits, wanted, atol=1e-4, rtol=0)
+        torch.testing.assert_close(
+            AutoPeftModelForCausalLM.from_pretrained(start).eval()(ids).logits, wanted, atol=1e-4, rtol=0
+        )
+        torch.testing.assert_close(
+            load.load_causal_lm(load.locate(str(start)), attention="eager")(ids).logits, wanted, atol=1e-4, rtol=0
+        )
 
 
 @pytest.mark.parametrize("tied", [True, False])
@@ -199,16 +211,25 @@ def test_the_language_head_and_the_embeddings_learn_and_are_saved(tied: bool, tm
         optimizer.zero_grad()
         policy(collate(RECORDS)).mean().neg().backward()
         optimizer.step()
-    moved = {name.split(".")[-4 if "lora_B" in name else -3] for name, p in policy.named_parameters() if "_B" in name and p.abs().max() > 0}
+    moved = {
+        name.split(".")[-4 if "lora_B" in name else -3]
+        for name, p in policy.named_parameters()
+        if "_B" in name and p.abs().max() > 0
+    }
     assert moved == {"q_proj", "embed_tokens", "lm_head"}
     with torch.no_grad():
         expected = policy.eval()(collate(RECORDS))
         with policy.backbone.adapter.off():  # type: ignore[union-attr]
             assert torch.equal(policy(collate(RECORDS)), before)
     save_model(policy, load.load_tokenizer(source), tmp_path / "final")
-    for one in (load_plain(tmp_path / "final"), PeftModel.from_pretrained(load_plain(start), str(tmp_path / "final" / "adapter"))):
+    for one in (
+        load_plain(tmp_path / "final"),
+        PeftModel.from_pretrained(load_plain(start), str(tmp_path / "final" / "adapter")),
+    ):
         with torch.no_grad():
-            found = [plain_logprobs(one, record.prompt, response) for record in RECORDS for response in record.responses]
+            found = [
+                plain_logprobs(one, record.prompt, response) for record in RECORDS for response in record.responses
+            ]
         torch.testing.assert_close(torch.cat(found), expected, atol=1e-4, rtol=1e-4)
     assert (expected - before).abs().max() > 1e-2
 
@@ -228,6 +249,9 @@ def test_the_adapter_of_a_model_in_the_cache_keeps_its_base(tmp_path: Path, monk
     source = load.locate(str(tiny.save(tmp_path / "cache" / "models" / "one")))
     save_model(open_policy(source, lora=LoraConfig(rank=2)), load.load_tokenizer(source), tmp_path / "final")
     shutil.rmtree(tmp_path / "cache")
-    for adapter in (tmp_path / "final" / "adapter", preftune.export(tmp_path / "final", tmp_path / "alone", to="adapter").path):
+    for adapter in (
+        tmp_path / "final" / "adapter",
+        preftune.export(tmp_path / "final", tmp_path / "alone", to="adapter").path,
+    ):
         assert AutoPeftModelForCausalLM.from_pretrained(adapter).peft_config["default"].r == 2
         assert load.locate(str(adapter)).base is not None

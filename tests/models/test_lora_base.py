@@ -44,7 +44,9 @@ def test_a_frozen_base_in_bf16_gives_the_same_bits_in_half_the_memory(kind: str,
         move(model)
         loss = model.train()(collate(RECORDS)).sum()
         loss.backward()
-        gradients.append({name: p.grad for name, p in model.named_parameters() if p.requires_grad} | {"loss": loss.detach()})
+        gradients.append(
+            {name: p.grad for name, p in model.named_parameters() if p.requires_grad} | {"loss": loss.detach()}
+        )
     assert gradients[0].keys() == gradients[1].keys()
     assert all(torch.equal(gradients[0][name], gradients[1][name]) for name in gradients[0])
     types = {p.dtype for name, p in frozen.named_parameters() if "base_layer.weight" in name}
@@ -62,7 +64,9 @@ def test_the_score_head_beside_an_adapter_trains_in_fp32(tmp_path: Path) -> None
 
 @pytest.mark.parametrize(("base", "compute"), [("auto", torch.bfloat16), ("nf4", torch.float32)])
 @pytest.mark.parametrize("reward", [False, True])
-def test_saved_weights_are_fp32_and_give_what_was_trained(reward: bool, base: Any, compute: torch.dtype, tmp_path: Path) -> None:
+def test_saved_weights_are_fp32_and_give_what_was_trained(
+    reward: bool, base: Any, compute: torch.dtype, tmp_path: Path
+) -> None:
     if base == "nf4":
         pytest.importorskip("bitsandbytes")
     folder = tiny.save(tmp_path / "model")
@@ -98,7 +102,9 @@ def test_weights_in_4_bits_are_unpacked_to_the_type_of_the_products(tmp_path: Pa
     functional = pytest.importorskip("bitsandbytes.functional")
     model = open_policy(str(tiny.save(tmp_path / "model")), lora=LoraConfig(rank=4, base="nf4"), compute=torch.bfloat16)
     packed = [layer.weight for layer in model.modules() if is_quantised(layer)]
-    assert packed and {functional.dequantize_4bit(weight.data, weight.quant_state).dtype for weight in packed} == {torch.bfloat16}
+    assert packed and {functional.dequantize_4bit(weight.data, weight.quant_state).dtype for weight in packed} == {
+        torch.bfloat16
+    }
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="what is mapped into memory is read from /proc")

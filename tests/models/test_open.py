@@ -23,7 +23,11 @@ from tests.training.online import small
 @pytest.mark.parametrize("method", ["dpo", "grpo"])
 def test_a_reference_with_other_tokens_is_refused_before_training(method: str, tmp_path: Path) -> None:
     other, place = tiny.save_with_other_tokens(tmp_path / "other"), small.place(tmp_path)
-    words = small.words(place, tmp_path / "run", method) if method == "grpo" else runs.command(method, place / "model", tmp_path / "run")
+    words = (
+        small.words(place, tmp_path / "run", method)
+        if method == "grpo"
+        else runs.command(method, place / "model", tmp_path / "run")
+    )
     with pytest.raises(UserError, match="the reference model has another tokenizer"):
         runs.train([*words, f"reference={other}"])
 

@@ -140,7 +140,9 @@ def test_after_fitting_all_responses_have_mean_0_and_deviation_1(scoring: Scorin
     assert flat.mean() == pytest.approx(0, abs=1e-5) and flat.std(ddof=1) == pytest.approx(1, abs=1e-5)
     assert model.scoring.fitted_on == "all responses of 3 held-out records"
     before = model.scoring
-    fit_normaliser(model, RECORDS, "all", budget=budget, name="held-out records")  # what was there before does not enter
+    fit_normaliser(
+        model, RECORDS, "all", budget=budget, name="held-out records"
+    )  # what was there before does not enter
     assert model.scoring == before
 
 
@@ -191,7 +193,9 @@ def test_one_response_becomes_0_and_keeps_its_scale() -> None:
 
 
 @pytest.mark.parametrize("kind", ["llama", "gpt2", "gpt_neox"])
-@pytest.mark.parametrize("scoring", [WEIGHTED, RULE, Scoring(mean=2.0, std=1 / 3)], ids=["weighted", "rule", "one head"])
+@pytest.mark.parametrize(
+    "scoring", [WEIGHTED, RULE, Scoring(mean=2.0, std=1 / 3)], ids=["weighted", "rule", "one head"]
+)
 def test_heads_and_scores_survive_saving_bit_for_bit(scoring: Scoring, kind: str, tmp_path: Path) -> None:
     start = tiny.save(tmp_path / "start", kind)
     model, tokenizer = model_of(scoring, start), load.load_tokenizer(load.locate(str(start)))
@@ -215,7 +219,9 @@ def test_plain_transformers_gives_the_raw_output_of_every_head_by_name(tmp_path:
     for record in RECORDS:
         with torch.no_grad():
             ours = model(collate([record]))[0]
-            theirs = [plain(input_ids=torch.tensor([[*record.prompt, *response]])).logits[0] for response in record.responses]
+            theirs = [
+                plain(input_ids=torch.tensor([[*record.prompt, *response]])).logits[0] for response in record.responses
+            ]
         torch.testing.assert_close(ours, torch.stack(theirs), atol=1e-5, rtol=1e-5)
     saved = json.loads((tmp_path / "final" / "config.json").read_text())[KEY]
     assert saved["attributes"] == list(NAMES) and (saved["mean"], saved["std"]) == (0.3, 1.7)
@@ -277,7 +283,10 @@ def rated(folder: Path) -> Path:
     file = folder / "rated.jsonl"
     lines = []
     for n in range(12):
-        said = [{"text": f"answer {n} {k} " + "x" * k, "score": {"safety": int(rng.integers(5)), "help": k + n % 2}} for k in range(3)]
+        said = [
+            {"text": f"answer {n} {k} " + "x" * k, "score": {"safety": int(rng.integers(5)), "help": k + n % 2}}
+            for k in range(3)
+        ]
         lines.append(json.dumps({"prompt": f"question {n}", "responses": said}))
     file.write_text("\n".join(lines))
     return file
@@ -291,7 +300,12 @@ def config_of(run: Path) -> dict[str, Any]:
 def test_a_run_names_its_heads_and_puts_its_scores_on_a_scale(
     fraction: str, side: str, tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    words = ["method.attributes=[safety,help]", "method.score_weights={safety: 2.0}", "method.normalise=all", f"eval_fraction={fraction}"]
+    words = [
+        "method.attributes=[safety,help]",
+        "method.score_weights={safety: 2.0}",
+        "method.normalise=all",
+        f"eval_fraction={fraction}",
+    ]
     words += ["eval_every=null", "max_steps=2", f"data.path={rated(tmp_path)}"]
     assert runs.train(runs.command("reward", tiny_llama, tmp_path / "run", *words)) == 0
     config = config_of(tmp_path / "run")
@@ -307,9 +321,15 @@ def test_training_goes_on_from_saved_heads_and_only_from_those_that_are_meant(ti
     rule = ["method.attributes=[safety,help]", "method.safety=safety", "method.safety_threshold=0.3"]
     assert runs.train(runs.command("reward", tiny_llama, tmp_path / "one", *data, *rule, "method.normalise=best")) == 0
     start = tmp_path / "one" / "final"
-    assert (config_of(tmp_path / "one")[KEY]["safety"], config_of(tmp_path / "one")[KEY]["threshold"]) == ("safety", 0.3)
+    assert (config_of(tmp_path / "one")[KEY]["safety"], config_of(tmp_path / "one")[KEY]["threshold"]) == (
+        "safety",
+        0.3,
+    )
     assert runs.train(runs.command("reward", start, tmp_path / "two", *data, *rule)) == 0
-    assert (config_of(tmp_path / "two")[KEY]["mean"], config_of(tmp_path / "two")[KEY]["std"]) == (0.0, 1.0)  # the old scale is stale
+    assert (config_of(tmp_path / "two")[KEY]["mean"], config_of(tmp_path / "two")[KEY]["std"]) == (
+        0.0,
+        1.0,
+    )  # the old scale is stale
     for words in (["method.attributes=[help,safety]"], ["method.attributes=[help]"]):
         with pytest.raises(UserError, match="has heads for safety, help") as caught:
             runs.train(runs.command("reward", start, tmp_path / "three", *data, *words))
@@ -324,10 +344,15 @@ def test_training_goes_on_from_saved_heads_and_only_from_those_that_are_meant(ti
         (["method.safety_threshold=0.2"], "`safety_threshold` has no effect without `safety`"),
         (["method.attributes=[a,b,c]", "method.safety=a"], "`safety` must name one of two `attributes`"),
         (["method.attributes=[a,b]", "method.safety=c"], "`safety` must name one of two `attributes`"),
-        (["method.attributes=[a,b]", "method.safety=a", "method.score_weights={a: 2.0}"], "`score_weights` has no effect with `safety`"),
+        (
+            ["method.attributes=[a,b]", "method.safety=a", "method.score_weights={a: 2.0}"],
+            "`score_weights` has no effect with `safety`",
+        ),
     ],
 )
-def test_options_that_contradict_each_other_are_refused_in_one_line(words: list[str], said: str, tiny_llama: Path, tmp_path: Path) -> None:
+def test_options_that_contradict_each_other_are_refused_in_one_line(
+    words: list[str], said: str, tiny_llama: Path, tmp_path: Path
+) -> None:
     with pytest.raises(UserError) as caught:
         runs.train(runs.command("reward", tiny_llama, tmp_path / "run", *words))
     assert said in str(caught.value) and "\n" not in str(caught.value)

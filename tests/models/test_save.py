@@ -54,7 +54,12 @@ def scores_of(
         fill = [[pad] * (width - len(row)) for row in part]
         left = side == "left"
         ids = torch.tensor([f + row if left else row + f for row, f in zip(part, fill, strict=True)])
-        mask = torch.tensor([[0] * len(f) + [1] * len(r) if left else [1] * len(r) + [0] * len(f) for r, f in zip(part, fill, strict=True)])
+        mask = torch.tensor(
+            [
+                [0] * len(f) + [1] * len(r) if left else [1] * len(r) + [0] * len(f)
+                for r, f in zip(part, fill, strict=True)
+            ]
+        )
         places = {"position_ids": (mask.cumsum(1) - 1).clamp(min=0)} if positions else {}
         with torch.no_grad():
             out.append(model(input_ids=ids, attention_mask=mask, **places).logits[:, 0])
@@ -102,7 +107,9 @@ def test_a_saved_reward_model_scores_alike_whatever_the_padding_and_the_batch(ki
     assert ours.std() > 0.05
     for i, record in enumerate(tokenized):  # batch mates
         with torch.no_grad():
-            torch.testing.assert_close(model(collate([record]))[0], model(batch)[i, : len(record.responses)], atol=1e-5, rtol=1e-5)
+            torch.testing.assert_close(
+                model(collate([record]))[0], model(batch)[i, : len(record.responses)], atol=1e-5, rtol=1e-5
+            )
     model.backbone.use_packed(False)
     with torch.no_grad():
         torch.testing.assert_close(model(batch)[batch.present], ours, atol=1e-5, rtol=1e-5)
@@ -117,7 +124,9 @@ def test_a_saved_reward_model_scores_alike_whatever_the_padding_and_the_batch(ki
     for size, extra in ((1, 0), (64, 0), (64, 5)):
         for side in ("right", "left"):
             scores = scores_of(plain, rows, pad, side, batch=size, extra=extra, positions=places and side == "left")
-            torch.testing.assert_close(scores, ours.repeat(11), atol=2e-5, rtol=1e-4, msg=lambda m, s=side, n=size: f"{s} {n}: {m}")
+            torch.testing.assert_close(
+                scores, ours.repeat(11), atol=2e-5, rtol=1e-4, msg=lambda m, s=side, n=size: f"{s} {n}: {m}"
+            )
 
 
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
@@ -138,7 +147,9 @@ def test_a_reward_model_saved_and_loaded_is_bit_for_bit_the_same(kind: str, tmp_
 
 
 @pytest.mark.parametrize("lora", [(), LORA], ids=["full", "LoRA"])
-def test_the_trained_head_is_saved_and_trains_on_from_there(lora: tuple[str, ...], tiny_llama: Path, tmp_path: Path) -> None:
+def test_the_trained_head_is_saved_and_trains_on_from_there(
+    lora: tuple[str, ...], tiny_llama: Path, tmp_path: Path
+) -> None:
     assert runs.train(command("reward", tiny_llama, tmp_path / "one", *lora)) == 0
     final = tmp_path / "one" / "final"
     last = sorted((tmp_path / "one" / "checkpoints").glob("step-*"))
@@ -196,7 +207,9 @@ def test_a_reward_model_gets_a_pad_token_where_the_only_special_token_ends_turns
     )
 
 
-def test_a_save_that_fails_leaves_the_model_before_and_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_save_that_fails_leaves_the_model_before_and_nothing_else(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     source = load.locate(str(tiny.save(tmp_path / "start")))
     model, tokenizer = LanguageModel(load.load_causal_lm(source)), load.load_tokenizer(source)
     save_model(model, tokenizer, tmp_path / "out" / "final")

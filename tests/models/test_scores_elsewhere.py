@@ -44,7 +44,9 @@ def test_the_code_on_the_card(template: str | None, bos: bool, settings: tuple[s
     if template is None:
         file = start / "tokenizer.json"
         content = json.loads(file.read_text())
-        content["model"]["merges"] = [pair for pair in content["model"]["merges"] if pair[0] != ":"]  # over the end of a prompt
+        content["model"]["merges"] = [
+            pair for pair in content["model"]["merges"] if pair[0] != ":"
+        ]  # over the end of a prompt
         file.write_text(json.dumps(content))
     assert runs.train(runs.command("reward", start, output, "max_steps=1", "lr=1e-2", *settings)) == 0
     write_card(RunDirectory(output))
@@ -54,14 +56,22 @@ def test_the_code_on_the_card(template: str | None, bos: bool, settings: tuple[s
     with contextlib.chdir(output / "final"), contextlib.redirect_stdout(shown):
         exec(code[1], {})
     judge = preftune.load_reward(output / "final", precision="fp32")
-    assert float(shown.getvalue()) == pytest.approx(judge.score([{"role": "user", "content": "Hello!"}], "Hi, how can I help?"), abs=1e-4)
+    assert float(shown.getvalue()) == pytest.approx(
+        judge.score([{"role": "user", "content": "Hello!"}], "Hi, how can I help?"), abs=1e-4
+    )
 
 
 def test_an_encoder_scores_question_and_answer_as_the_pair_that_it_learned(tmp_path: Path) -> None:
     from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer, DebertaV2Config
 
     torch.manual_seed(0)
-    sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16, "max_position_embeddings": 64}
+    sizes = {
+        "hidden_size": 16,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "intermediate_size": 16,
+        "max_position_embeddings": 64,
+    }
     for kind, more in (("roberta", {"type_vocab_size": 1}), ("deberta-v2", {"pad_token_id": 0}), ("bert", {})):
         config = AutoConfig.for_model(kind, vocab_size=320, num_labels=1, **sizes, **more)
         assert kind != "deberta-v2" or isinstance(config, DebertaV2Config)
@@ -73,7 +83,9 @@ def test_an_encoder_scores_question_and_answer_as_the_pair_that_it_learned(tmp_p
         (tmp_path / kind / "chat_template.jinja").unlink(missing_ok=True)
         with torch.no_grad():
             plain = AutoTokenizer.from_pretrained(tmp_path / kind)
-            expected = [model(**plain("Who?", answer, return_tensors="pt")).logits.item() for answer in ("I.", "Nobody at all.")]
+            expected = [
+                model(**plain("Who?", answer, return_tensors="pt")).logits.item() for answer in ("I.", "Nobody at all.")
+            ]
         judge = preftune.load_reward(tmp_path / kind, precision="fp32")
         assert judge.score("Who?", ["I.", "Nobody at all."]) == pytest.approx(expected, abs=1e-5)
         with pytest.raises(preftune.UserError, match="tokens"):

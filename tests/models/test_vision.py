@@ -29,7 +29,10 @@ PADDED = {"gemma3"}
 @pytest.fixture(scope="module")
 def pictures(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     folder = tmp_path_factory.mktemp("pictures")
-    return [tiny_images.picture(folder / f"{colour}.png", colour, size) for colour, size in (("red", (32, 32)), ("blue", (64, 48)))]
+    return [
+        tiny_images.picture(folder / f"{colour}.png", colour, size)
+        for colour, size in (("red", (32, 32)), ("blue", (64, 48)))
+    ]
 
 
 def records(red: str, blue: str) -> list[Example]:
@@ -47,7 +50,10 @@ def records(red: str, blue: str) -> list[Example]:
 def plain_logps(model: Any, processor: Any, example: Example) -> torch.Tensor:
     """[M] log-probabilities of all responses' tokens from transformers alone: its processor and one forward pass for each."""
     part = lambda text: {"type": "image"} if text == "<image>" else {"type": "text", "text": text}
-    turns = [{"role": turn.role, "content": list(map(part, filter(None, re.split("(<image>)", turn.content))))} for turn in example.prompt]
+    turns = [
+        {"role": turn.role, "content": list(map(part, filter(None, re.split("(<image>)", turn.content))))}
+        for turn in example.prompt
+    ]
     images = [open_image(image) for turn in example.prompt for image in turn.extra.get("images", ())]
     options: dict[str, Any] = {"images": [images]} if images else {}
     read = lambda text: processor(text=[text], return_tensors="pt", **options)
@@ -62,7 +68,9 @@ def plain_logps(model: Any, processor: Any, example: Example) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("kind", tiny_images.FAMILIES)
-def test_packed_and_padded_rows_give_the_numbers_and_gradients_of_transformers(kind: str, tmp_path: Path, pictures: list[str]) -> None:
+def test_packed_and_padded_rows_give_the_numbers_and_gradients_of_transformers(
+    kind: str, tmp_path: Path, pictures: list[str]
+) -> None:
     source = load.locate(str(tiny_images.save(tmp_path / "model", kind)))
     tokenizer, ours = load.load_tokenizer(source), open_policy(source)
     theirs, examples = AutoModelForImageTextToText.from_pretrained(source.path), records(*pictures)
@@ -88,7 +96,9 @@ def test_packed_and_padded_rows_give_the_numbers_and_gradients_of_transformers(k
         for name, parameter in ours.hf.named_parameters():
             if name in gradients:
                 most = gradients[name].abs().max().item()
-                torch.testing.assert_close(parameter.grad, gradients[name], atol=2e-5 * max(1.0, most), rtol=1e-4, msg=f"{name} {packed}")
+                torch.testing.assert_close(
+                    parameter.grad, gradients[name], atol=2e-5 * max(1.0, most), rtol=1e-4, msg=f"{name} {packed}"
+                )
 
 
 def test_bf16_does_not_hide_that_a_family_cannot_be_packed(tmp_path: Path, pictures: list[str]) -> None:
@@ -122,4 +132,6 @@ def test_the_engine_samples_what_transformers_generates(kind: str, tmp_path: Pat
         out = theirs.generate(**inputs, max_new_tokens=12, do_sample=False, eos_token_id=ends, pad_token_id=0)
         assert list(found[n, 0].ids) == out[0, len(prompt) :].tolist() == list(found[n, 1].ids)
         record = as_tree(prompt, [found[n, 0]])
-        torch.testing.assert_close(ours(collate([record])).double(), torch.from_numpy(found[n, 0].logp), atol=1e-4, rtol=1e-4)
+        torch.testing.assert_close(
+            ours(collate([record])).double(), torch.from_numpy(found[n, 0].logp), atol=1e-4, rtol=1e-4
+        )

@@ -105,7 +105,10 @@ def pairwise(value: Any, loss: Any, imitate: float = 0.0) -> float:
     """Mean over records of the mean over pairs of `loss` at the difference of `value(tokens, reference)`; `imitate` times C.5 beside it."""
     losses = []
     for record in RECORDS:
-        v = [value(np.array(tokens), reference) for tokens, reference in zip(record["logps"], record["reference"], strict=True)]
+        v = [
+            value(np.array(tokens), reference)
+            for tokens, reference in zip(record["logps"], record["reference"], strict=True)
+        ]
         losses.append(np.mean([loss(v[i] - v[j]) for i, j in pairs(record["ranks"])]) + imitate * best_nll(record))
     return float(np.mean(losses))
 
@@ -147,8 +150,15 @@ def ipo(value: Any, beta: float = 0.1) -> float:
 
 def apart(loss: Any) -> float:
     """Mean over records of the mean over pairs of `loss` at both log-ratios."""
-    gains = [[ratio(np.array(tokens), r) for tokens, r in zip(one["logps"], one["reference"], strict=True)] for one in RECORDS]
-    return float(np.mean([np.mean([loss(g[i], g[j]) for i, j in pairs(one["ranks"])]) for g, one in zip(gains, RECORDS, strict=True)]))
+    gains = [
+        [ratio(np.array(tokens), r) for tokens, r in zip(one["logps"], one["reference"], strict=True)]
+        for one in RECORDS
+    ]
+    return float(
+        np.mean(
+            [np.mean([loss(g[i], g[j]) for i, j in pairs(one["ranks"])]) for g, one in zip(gains, RECORDS, strict=True)]
+        )
+    )
 
 
 def noisy(wrong: float, beta: float = 0.1, robust: bool = False) -> float:
@@ -228,7 +238,10 @@ def dpo_listwise(beta: float = 0.1) -> float:
     """Methods F.3, mean over records."""
     losses = []
     for record in RECORDS:
-        g = [beta * (sum(tokens) - reference) for tokens, reference in zip(record["logps"], record["reference"], strict=True)]
+        g = [
+            beta * (sum(tokens) - reference)
+            for tokens, reference in zip(record["logps"], record["reference"], strict=True)
+        ]
         losses.append(-sum(g[k] - log_sum_exp([g[k], *(g[j] for j in worse)]) for k, worse in levels(record["ranks"])))
     return float(np.mean(losses))
 
@@ -253,7 +266,11 @@ CASES: list[tuple[str, dict[str, Any], float]] = [
     ("sft", {}, sft()),
     ("sft", {"responses": "all"}, sft(every=True)),
     ("sft", {"weights": "score"}, sft(weigh=lambda score: score)),
-    ("sft", {"responses": "all", "weights": "exp_score", "temperature": 0.5}, sft(True, lambda score: math.exp(2 * score))),
+    (
+        "sft",
+        {"responses": "all", "weights": "exp_score", "temperature": 0.5},
+        sft(True, lambda score: math.exp(2 * score)),
+    ),
     ("reward", {}, reward()),
     ("reward", {"centering": 0.01}, reward(0.01)),
     ("reward", {"label_smoothing": 0.1, "imitation": 0.5}, reward(0.0, 0.1, 0.5)),

@@ -61,7 +61,9 @@ def assert_same_gradients(ours, theirs):
     assert ours.keys() == theirs.keys() and len(ours) > 10
     for name, expected in theirs.items():
         size = expected.abs().max().clamp(min=1e-6)
-        torch.testing.assert_close(ours[name] / size, expected / size, atol=5e-4, rtol=0, msg=lambda m, n=name: f"{n}: {m}")
+        torch.testing.assert_close(
+            ours[name] / size, expected / size, atol=5e-4, rtol=0, msg=lambda m, n=name: f"{n}: {m}"
+        )
 
 
 def pair_trees(ids, mask, attention):
@@ -74,7 +76,9 @@ def pair_trees(ids, mask, attention):
         both = (cut(chosen), cut(rejected))
         preference = np.array([[0.0, 1.0], [0.0, 0.0]])
         tokenized.append(
-            TokenizedRecord(str(chosen), "", ids[chosen][:prompt].numpy(), both, (True, True), np.array([1.0, 0.0]), preference)
+            TokenizedRecord(
+                str(chosen), "", ids[chosen][:prompt].numpy(), both, (True, True), np.array([1.0, 0.0]), preference
+            )
         )
     return tokenized
 
@@ -86,7 +90,10 @@ def ours_with_tree_attention(model):
 
 
 def test_dpo_loss_and_gradient_equal_trl(rows, tmp_path):
-    policy, reference = tiny.model(seed=1, max_position_embeddings=2048), tiny.model(seed=2, max_position_embeddings=2048)
+    policy, reference = (
+        tiny.model(seed=1, max_position_embeddings=2048),
+        tiny.model(seed=2, max_position_embeddings=2048),
+    )
     ours = LanguageModel(ours_with_tree_attention(policy))
     frozen = LanguageModel(ours_with_tree_attention(reference))
     trainer = trl.DPOTrainer(
@@ -111,7 +118,9 @@ def test_dpo_loss_and_gradient_equal_trl(rows, tmp_path):
     assert_same_gradients(gradients(ours.hf), gradients(trainer.model))
 
 
-@pytest.mark.parametrize(("centering", "margins"), [(0.0, None), (0.01, None), (0.01, [3.0, 1.0, 1 / 3, 0.0, 2.0, 2 / 3])])
+@pytest.mark.parametrize(
+    ("centering", "margins"), [(0.0, None), (0.01, None), (0.01, [3.0, 1.0, 1 / 3, 0.0, 2.0, 2 / 3])]
+)
 def test_reward_loss_and_gradient_equal_trl(rows, tmp_path, centering, margins):
     from transformers import AutoModelForSequenceClassification
 
@@ -124,7 +133,9 @@ def test_reward_loss_and_gradient_equal_trl(rows, tmp_path, centering, margins):
     trainer = trl.RewardTrainer(
         model=classifier,
         args=arguments(trl.RewardConfig, tmp_path, center_rewards_coefficient=centering or None),
-        train_dataset=datasets.Dataset.from_list([{**r, "margin": m} for r, m in zip(rows, margins, strict=True)] if margins else rows),
+        train_dataset=datasets.Dataset.from_list(
+            [{**r, "margin": m} for r, m in zip(rows, margins, strict=True)] if margins else rows
+        ),
         processing_class=tiny.tokenizer(pad="<unk>"),
     )
     batch = next(iter(trainer.get_train_dataloader()))
@@ -140,7 +151,10 @@ def test_reward_loss_and_gradient_equal_trl(rows, tmp_path, centering, margins):
     tokenized = pair_trees(ids, mask, attention)
     if margins:
         assert sorted(batch["margin"].tolist()) == pytest.approx(sorted(margins))
-        tokenized = [dataclasses.replace(t, margin=m * t.preference) for t, m in zip(tokenized, batch["margin"].tolist(), strict=True)]
+        tokenized = [
+            dataclasses.replace(t, margin=m * t.preference)
+            for t, m in zip(tokenized, batch["margin"].tolist(), strict=True)
+        ]
     packed = collate(tokenized, Totals.of(tokenized), method.loss.reduction)
     options = method.options(centering=centering, margin="given" if margins else "none")
     found, metrics = method.loss(Outputs(rewards=ours(packed)), packed, options)
@@ -166,10 +180,16 @@ def test_sft_loss_and_gradient_equal_trl(rows, tmp_path):
     loss.backward()
     tokenized = []
     for row in range(len(labels)):
-        real = batch["attention_mask"][row] == 1 if "attention_mask" in batch else torch.ones_like(labels[row], dtype=torch.bool)
+        real = (
+            batch["attention_mask"][row] == 1
+            if "attention_mask" in batch
+            else torch.ones_like(labels[row], dtype=torch.bool)
+        )
         ids, target = batch["input_ids"][row][real].numpy(), labels[row][real].numpy()
         start = int((target != -100).argmax())
-        tokenized.append(TokenizedRecord(str(row), "", ids[:start], (ids[start:],), (True,), np.array([1.0]), np.zeros((1, 1))))
+        tokenized.append(
+            TokenizedRecord(str(row), "", ids[:start], (ids[start:],), (True,), np.array([1.0]), np.zeros((1, 1)))
+        )
     method = find("sft")
     packed = collate(tokenized, Totals.of(tokenized), method.loss.reduction)
     found, _ = method.loss(Outputs(token_logprobs=ours(packed)), packed, method.options())
@@ -207,7 +227,9 @@ def test_the_loss_is_that_of_gkd(mix: float) -> None:
 
 @pytest.mark.parametrize("pieces", [False, True])
 @pytest.mark.parametrize("mix", MIXES)
-def test_values_and_gradients_are_those_of_the_distillation_trainer(mix: float, pieces: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_values_and_gradients_are_those_of_the_distillation_trainer(
+    mix: float, pieces: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Also where the logits are computed in pieces, with a soft cap and a teacher of another width."""
     from trl.trainer.distillation_trainer import _chunked_divergence_loss
 

@@ -34,7 +34,10 @@ def rows():
     found = [e for e in read("sample:hh_pairs").examples if sum(len(r.text) for r in e.responses) < 500][:RECORDS]
     turns = lambda messages: [{"role": m.role, "content": m.content} for m in messages]
     say = lambda response: [{"role": "assistant", "content": response.text}]
-    return [{"prompt": turns(e.prompt), "completion": say(e.responses[i % 2]), "label": i % 2 == 0} for i, e in enumerate(found)]
+    return [
+        {"prompt": turns(e.prompt), "completion": say(e.responses[i % 2]), "label": i % 2 == 0}
+        for i, e in enumerate(found)
+    ]
 
 
 def trees_of(batch: dict[str, Tensor], prefix: str) -> list[TokenizedRecord]:
@@ -47,7 +50,9 @@ def trees_of(batch: dict[str, Tensor], prefix: str) -> list[TokenizedRecord]:
         start = int(mask[attention == 1].argmax())
         label = {} if prefix else {"labels": np.array([float(batch["label"][row])])}
         tokenized.append(
-            TokenizedRecord(str(row), "", real[:start], (real[start:],), (True,), np.array([np.nan]), np.zeros((1, 1)), **label)
+            TokenizedRecord(
+                str(row), "", real[:start], (real[start:],), (True,), np.array([np.nan]), np.zeros((1, 1)), **label
+            )
         )
     return tokenized
 
@@ -58,12 +63,16 @@ def ours(model) -> LanguageModel:
     return LanguageModel(inner)
 
 
-@pytest.mark.parametrize(("seeds", "baseline"), [((2, 1), False), ((1, 2), True)], ids=["baseline cut at 0", "baseline above 0"])
+@pytest.mark.parametrize(
+    ("seeds", "baseline"), [((2, 1), False), ((1, 2), True)], ids=["baseline cut at 0", "baseline above 0"]
+)
 def test_kto_loss_gradient_and_baseline_equal_trl(rows, tmp_path, seeds, baseline):
     policy, reference = (tiny.model(seed=seed, max_position_embeddings=2048) for seed in seeds)
     frozen = ours(reference).eval().requires_grad_(False)
     method = find("kto")
-    learner = Learner(method.loss, method.options(**WEIGHTS), ours(policy), Processes(torch.device("cpu")), 300, LiveReference(frozen))
+    learner = Learner(
+        method.loss, method.options(**WEIGHTS), ours(policy), Processes(torch.device("cpu")), 300, LiveReference(frozen)
+    )
     trainer = trl.KTOTrainer(
         model=policy,
         ref_model=reference,
@@ -85,7 +94,9 @@ def test_kto_loss_gradient_and_baseline_equal_trl(rows, tmp_path, seeds, baselin
     loss = trainer.compute_loss(trainer.model.train(), dict(batch))
     loss.backward()
     tokenized, theirs = trees_of(batch, ""), trees_of(batch, "KL_")
-    learner.record_loss = dataclasses.replace(method.loss, survey=dataclasses.replace(method.loss.survey, records=lambda step: theirs))
+    learner.record_loss = dataclasses.replace(
+        method.loss, survey=dataclasses.replace(method.loss.survey, records=lambda step: theirs)
+    )
     mean = learner.survey(tokenized)
     assert mean > 0.1 if baseline else mean < -0.1
     assert trainer._metrics["train"]["kl"][-1] == pytest.approx(max(0.0, mean), rel=1e-4)
@@ -100,7 +111,9 @@ def test_kto_loss_gradient_and_baseline_equal_trl(rows, tmp_path, seeds, baselin
     assert gradients.keys() == expected.keys() and len(expected) > 10
     for name, gradient in expected.items():
         size = gradient.abs().max().clamp(min=1e-6)
-        torch.testing.assert_close(gradients[name] / size, gradient / size, atol=5e-4, rtol=0, msg=lambda m, n=name: f"{n}: {m}")
+        torch.testing.assert_close(
+            gradients[name] / size, gradient / size, atol=5e-4, rtol=0, msg=lambda m, n=name: f"{n}: {m}"
+        )
     back = mismatched(tokenized[::-1])[::-1]  # TRL turns the responses the other way round, and cuts none
     for one, other in zip(back, theirs, strict=True):
         assert np.array_equal(one.prompt, other.prompt)

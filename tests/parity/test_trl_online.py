@@ -35,7 +35,10 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def padded(rows: list[Any], left: bool, fill: float = 0) -> tuple[Tensor, Tensor]:
     """Rows of several lengths as one tensor, and its mask."""
     width = max(map(len, rows))
-    out, mask = torch.full((len(rows), width), fill, dtype=torch.as_tensor(rows[0]).dtype), torch.zeros(len(rows), width, dtype=torch.long)
+    out, mask = (
+        torch.full((len(rows), width), fill, dtype=torch.as_tensor(rows[0]).dtype),
+        torch.zeros(len(rows), width, dtype=torch.long),
+    )
     for i, row in enumerate(rows):
         part = slice(width - len(row), width) if left else slice(0, len(row))
         out[i, part], mask[i, part] = torch.as_tensor(row), 1
@@ -57,10 +60,14 @@ def stand_in(**changes: Any) -> Any:
     return found
 
 
-def plain_logps(model: Any, input_ids: Tensor, attention_mask: Tensor, logits_to_keep: int, **options: Any) -> tuple[Tensor, Tensor, None]:
+def plain_logps(
+    model: Any, input_ids: Tensor, attention_mask: Tensor, logits_to_keep: int, **options: Any
+) -> tuple[Tensor, Tensor, None]:
     """Log-probabilities and entropies of the last tokens, from plain transformers' logits; TRL's own needs its patched model."""
     positions = (attention_mask.cumsum(1) - 1).clamp(min=0)
-    logits = model(input_ids=input_ids, attention_mask=attention_mask, position_ids=positions).logits[:, -logits_to_keep - 1 : -1]
+    logits = model(input_ids=input_ids, attention_mask=attention_mask, position_ids=positions).logits[
+        :, -logits_to_keep - 1 : -1
+    ]
     each = (logits / TEMPERATURE).log_softmax(-1)
     entropy = -(each.exp() * each).sum(-1)
     return each.gather(2, input_ids[:, -logits_to_keep:, None]).squeeze(2), entropy, None
@@ -103,7 +110,9 @@ def ours(run: OnlineSteps, tokenized: list[TokenizedRecord]) -> tuple[float, dic
     for loss, _ in run.learner.losses(tokenized, 1, lambda: False):
         loss.backward()
         total += float(loss.detach())
-    return total, {name.removeprefix("backbone.hf."): p.grad for name, p in run.learner.parameters.items() if p.grad is not None}
+    return total, {
+        name.removeprefix("backbone.hf."): p.grad for name, p in run.learner.parameters.items() if p.grad is not None
+    }
 
 
 def theirs(
@@ -116,14 +125,20 @@ def theirs(
     trainer = stand_in(**changes)
     loss = kind._compute_loss(trainer, plain, inputs(tokenized, advantages))
     loss.backward()
-    return loss.item(), {name: p.grad for name, p in plain.named_parameters() if p.grad is not None}, trainer._metrics["eval"]
+    return (
+        loss.item(),
+        {name: p.grad for name, p in plain.named_parameters() if p.grad is not None},
+        trainer._metrics["eval"],
+    )
 
 
 def same(ours: dict[str, Tensor], theirs: dict[str, Tensor]) -> None:
     assert ours.keys() == theirs.keys() and len(ours) > 10
     for name, expected in theirs.items():
         size = expected.abs().max().clamp(min=1e-6)
-        torch.testing.assert_close(ours[name] / size, expected / size, atol=2e-4, rtol=0, msg=lambda m, n=name: f"{n}: {m}")
+        torch.testing.assert_close(
+            ours[name] / size, expected / size, atol=2e-4, rtol=0, msg=lambda m, n=name: f"{n}: {m}"
+        )
 
 
 BASE = ("prompts_per_step=3", "rollout.prompts=6", "rollout.n=4", f"rollout.temperature={TEMPERATURE}", "lr=5e-3")
@@ -131,7 +146,8 @@ BASE = ("prompts_per_step=3", "rollout.prompts=6", "rollout.n=4", f"rollout.temp
 
 @pytest.mark.few(2)
 @pytest.mark.parametrize(
-    ("loss_type", "beta", "kl_loss"), [(name, 0.3, "k3") for name in AVERAGES] + [("grpo", 0.0, "k3"), ("dapo", 0.3, "k3_is")]
+    ("loss_type", "beta", "kl_loss"),
+    [(name, 0.3, "k3") for name in AVERAGES] + [("grpo", 0.0, "k3"), ("dapo", 0.3, "k3_is")],
 )
 def test_a_step_of_grpo_is_trl_s(loss_type: str, beta: float, kl_loss: str, place: Path, tmp_path: Path) -> None:
     scale = "none" if loss_type == "dr_grpo" else "group"
@@ -152,7 +168,15 @@ def test_a_step_of_grpo_is_trl_s(loss_type: str, beta: float, kl_loss: str, plac
         loss, grads = ours(run, tokenized)
         corrected = {"use_bias_correction_kl": kl_loss == "k3_is"}
         expected, their_grads, logged = theirs(
-            run, place, trl.GRPOTrainer, tokenized, advantages, loss_type=loss_type, beta=beta, epsilon_high=0.28, **corrected
+            run,
+            place,
+            trl.GRPOTrainer,
+            tokenized,
+            advantages,
+            loss_type=loss_type,
+            beta=beta,
+            epsilon_high=0.28,
+            **corrected,
         )
         assert loss == pytest.approx(expected, abs=2e-5) and abs(expected) > 1e-3
         same(grads, their_grads)
@@ -165,7 +189,9 @@ def test_a_step_of_grpo_is_trl_s(loss_type: str, beta: float, kl_loss: str, plac
 @pytest.mark.parametrize("beta", [0.0, 0.2])
 def test_a_step_of_rloo_is_trl_s(beta: float, place: Path, tmp_path: Path) -> None:
     """The KL stands in its reward: sums over tokens, taken off before the others' mean is."""
-    with small.opened(place, tmp_path / "run", "rloo", *BASE, f"method.kl={beta}", f"reference={place}/reference") as run:
+    with small.opened(
+        place, tmp_path / "run", "rloo", *BASE, f"method.kl={beta}", f"reference={place}/reference"
+    ) as run:
         tokenized = second_step(run)
         advantages = []
         for record in tokenized:

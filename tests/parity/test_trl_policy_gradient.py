@@ -57,7 +57,9 @@ class Numbers:
         attributes: dict[str, Any] = dict.fromkeys(
             ["aux_loss_enabled", "use_vllm", "_entropy_bonus_enabled", "vllm_importance_sampling_correction"], False
         )
-        attributes |= dict(beta=0.0, epsilon_low=0.2, epsilon_high=0.2, loss_type="dapo", importance_sampling_level="token")
+        attributes |= dict(
+            beta=0.0, epsilon_low=0.2, epsilon_high=0.2, loss_type="dapo", importance_sampling_level="token"
+        )
         attributes |= dict(top_entropy_quantile=1.0, off_policy_mask_threshold=None, max_completion_length=8, args=args)
         attributes |= dict(model=SimpleNamespace(training=False), accelerator=accelerator)
         stand_in = SimpleNamespace(
@@ -114,7 +116,9 @@ def test_cispo_is_trl_s_without_a_lower_bound() -> None:
 
 def test_the_mean_sequence_ratio_is_gspo_s() -> None:
     numbers = Numbers()
-    theirs = numbers.theirs(trl.GRPOTrainer, loss_type="grpo", importance_sampling_level="sequence", epsilon_low=0.1, epsilon_high=0.1)
+    theirs = numbers.theirs(
+        trl.GRPOTrainer, loss_type="grpo", importance_sampling_level="sequence", epsilon_low=0.1, epsilon_high=0.1
+    )
     logp, old, _ = numbers.flat()
     losses, was = clipped(sequence_log_ratio(logp - old, RESPONSE, 4, mean=True), ADVANTAGE[RESPONSE], 0.1, 0.1)
     numbers.same(losses, WEIGHTS["grpo"], theirs)
@@ -139,7 +143,11 @@ def test_group_relative_is_grpo_s_advantage(scale: Any) -> None:
     scores[0, 1] = scores[2, 3] = float("nan")
     scores[4] = 0.1
     centred = scores - scores.nanmean(1, keepdim=True)
-    deviation = {"group": lambda: nanstd(scores, dim=1)[:, None], "batch": lambda: nanstd(scores), "none": lambda: torch.tensor(1 - 1e-4)}
+    deviation = {
+        "group": lambda: nanstd(scores, dim=1)[:, None],
+        "batch": lambda: nanstd(scores),
+        "none": lambda: torch.tensor(1 - 1e-4),
+    }
     theirs = (centred / (deviation[scale]() + 1e-4)).nan_to_num(0.0)
     torch.testing.assert_close(group_relative(scores, torch.ones(5, 4), scale), theirs, atol=1e-7, rtol=1e-7)
 

@@ -33,7 +33,9 @@ def rows() -> list[dict[str, Any]]:
     turns = lambda messages: [{"role": m.role, "content": m.content} for m in messages]
     say = lambda response: [{"role": "assistant", "content": response.text}]
     size = lambda e: sum(len(m.content) for m in e.prompt) + sum(len(r.text) for r in e.responses)
-    found = [e for e in read("sample:hh_pairs").examples if size(e) < 400 and len({len(r.text) for r in e.responses}) > 1][:PAIRS]
+    found = [
+        e for e in read("sample:hh_pairs").examples if size(e) < 400 and len({len(r.text) for r in e.responses}) > 1
+    ][:PAIRS]
     return [{"prompt": turns(e.prompt), "chosen": say(e.responses[0]), "rejected": say(e.responses[1])} for e in found]
 
 
@@ -58,8 +60,14 @@ def ours(
     """Our loss and gradients on the records."""
     model, method = LanguageModel(ours_with_tree_attention(policy)), find(name)
     batch = collate(tokenized, Totals.of(tokenized), method.loss.reduction)
-    frozen = None if reference is None else batch.per_response(LiveReference(LanguageModel(ours_with_tree_attention(reference)))(batch))
-    loss, _ = method.loss(Outputs(token_logprobs=model(batch), reference_logprobs=frozen), batch, method.options(**options))
+    frozen = (
+        None
+        if reference is None
+        else batch.per_response(LiveReference(LanguageModel(ours_with_tree_attention(reference)))(batch))
+    )
+    loss, _ = method.loss(
+        Outputs(token_logprobs=model(batch), reference_logprobs=frozen), batch, method.options(**options)
+    )
     loss.backward()
     return loss, gradients(model.hf)
 
@@ -79,9 +87,17 @@ COMPARED = [
     ("rso_hinge_norm", {}, {"loss_type": "hinge", "beta": 0.05}),
     ("dpo", {"f_divergence": "forward_kl"}, {"f_divergence_type": "forward_kl"}),
     ("dpo", {"f_divergence": "js"}, {"f_divergence_type": "js_divergence"}),
-    ("dpo", {"f_divergence": "alpha", "alpha": 0.3}, {"f_divergence_type": "alpha_divergence", "f_alpha_divergence_coef": 0.7}),
+    (
+        "dpo",
+        {"f_divergence": "alpha", "alpha": 0.3},
+        {"f_divergence_type": "alpha_divergence", "f_alpha_divergence_coef": 0.7},
+    ),
     ("dpo_hinge", {"f_divergence": "js"}, {"loss_type": "hinge", "f_divergence_type": "js_divergence"}),
-    ("dpo_robust", {"f_divergence": "js"}, {"loss_type": "robust", "label_smoothing": 0.1, "f_divergence_type": "js_divergence"}),
+    (
+        "dpo_robust",
+        {"f_divergence": "js"},
+        {"loss_type": "robust", "label_smoothing": 0.1, "f_divergence_type": "js_divergence"},
+    ),
 ]
 
 
@@ -98,11 +114,23 @@ def compared(rows, tmp_path_factory) -> tuple[Any, Any, Any, dict[str, Any], lis
         processing_class=tiny.tokenizer(),
     )
     batch = dict(next(iter(trainer.get_train_dataloader())))
-    return trainer, policy, reference, batch, pair_trees(batch["input_ids"], batch["completion_mask"], batch["attention_mask"])
+    return (
+        trainer,
+        policy,
+        reference,
+        batch,
+        pair_trees(batch["input_ids"], batch["completion_mask"], batch["attention_mask"]),
+    )
 
 
 def theirs(trainer: Any, batch: dict[str, Any], **settings: Any) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-    settings = {"loss_type": "sigmoid", "beta": 0.1, "label_smoothing": 0.0, "f_divergence_type": "reverse_kl", **settings}
+    settings = {
+        "loss_type": "sigmoid",
+        "beta": 0.1,
+        "label_smoothing": 0.0,
+        "f_divergence_type": "reverse_kl",
+        **settings,
+    }
     trainer.loss_types, trainer.loss_weights = [settings["loss_type"]], [1.0]
     for name in ("beta", "label_smoothing", "f_divergence_type"):
         setattr(trainer, name, settings[name])
@@ -131,7 +159,13 @@ def one_pair(compared) -> tuple[Any, Any, Any, dict[str, Any], list[TokenizedRec
     """A batch of one pair, where a mean over the batch's tokens is one over the response's."""
     trainer, policy, reference, batch, _ = compared
     batch = {key: value[[0, PAIRS]] if isinstance(value, torch.Tensor) else value for key, value in batch.items()}
-    return trainer, policy, reference, batch, pair_trees(batch["input_ids"], batch["completion_mask"], batch["attention_mask"])
+    return (
+        trainer,
+        policy,
+        reference,
+        batch,
+        pair_trees(batch["input_ids"], batch["completion_mask"], batch["attention_mask"]),
+    )
 
 
 def test_the_imitation_term_is_trl_s_where_one_response_is_the_batch(one_pair) -> None:
@@ -182,18 +216,28 @@ def trees_of(batch: dict[str, Any]) -> list[TokenizedRecord]:
         sides = []
         for side in ("chosen", "rejected"):
             real = batch[f"{side}_attention_mask"][i] == 1
-            sides.append((batch[f"{side}_input_ids"][i][real].numpy(), batch[f"{side}_labels"][i][real].numpy() != -100))
+            sides.append(
+                (batch[f"{side}_input_ids"][i][real].numpy(), batch[f"{side}_labels"][i][real].numpy() != -100)
+            )
         start = int(sides[0][1].argmax())
         assert all(mask[start:].all() and not mask[:start].any() for _, mask in sides)
         assert np.array_equal(sides[0][0][:start], sides[1][0][:start])
         both = tuple(ids[start:] for ids, _ in sides)
         order = np.array([[0.0, 1.0], [0.0, 0.0]])
-        tokenized.append(TokenizedRecord(str(i), "", sides[0][0][:start], both, (True, True), np.array([1.0, 0.0]), order))
+        tokenized.append(
+            TokenizedRecord(str(i), "", sides[0][0][:start], both, (True, True), np.array([1.0, 0.0]), order)
+        )
     return tokenized
 
 
 def theirs_alone(trainer: Any, batch: dict[str, Any], **settings: Any) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-    for name, value in {"loss_type": "sigmoid", "beta": 0.1, "label_smoothing": 0.0, "cpo_alpha": 0.0, **settings}.items():
+    for name, value in {
+        "loss_type": "sigmoid",
+        "beta": 0.1,
+        "label_smoothing": 0.0,
+        "cpo_alpha": 0.0,
+        **settings,
+    }.items():
         setattr(trainer, name, value)
     trainer.model.zero_grad()
     loss, _ = trainer.get_batch_loss_metrics(trainer.model, batch)
@@ -219,7 +263,9 @@ def test_cpo_with_imitation_equals_trl_where_one_response_is_the_batch(alone) ->
     trainer, policy, batch, _ = alone
     batch = one_of(batch)
     for name, kind, beta in (("cpo", "sigmoid", 0.1), ("slic", "hinge", 0.03), ("simpo", "simpo", 2.0)):
-        expected, wanted = theirs_alone(trainer, batch, loss_type=kind, beta=beta, simpo_gamma=0.5 * beta, cpo_alpha=0.7)
+        expected, wanted = theirs_alone(
+            trainer, batch, loss_type=kind, beta=beta, simpo_gamma=0.5 * beta, cpo_alpha=0.7
+        )
         found, got = ours(name, trees_of(batch), policy, beta=beta, sft_weight=0.7)
         assert found.item() == pytest.approx(expected.item(), rel=1e-4)
         assert_same_gradients(got, wanted)
@@ -275,4 +321,6 @@ def likelihood_alone(tokenized: list[TokenizedRecord], policy: Any) -> tuple[tor
 def bare_prompt(batch: dict[str, Any]) -> dict[str, Any]:
     """The same responses after the last token of their prompt alone."""
     start = int((batch["chosen_labels"][0] != -100).long().argmax()) - 1
-    return {key: value[:, start:] if key.startswith(("chosen_", "rejected_")) else value for key, value in batch.items()}
+    return {
+        key: value[:, start:] if key.startswith(("chosen_", "rejected_")) else value for key, value in batch.items()
+    }

@@ -50,7 +50,10 @@ def write_model(folder: Path) -> None:
     special = ["<unk>", "<s>", "<|end|>", "<|user|>", "<|assistant|>", "<|system|>"]
     vocabulary = {token: n for n, token in enumerate([*special, *sorted(pre_tokenizers.ByteLevel.alphabet())])}
     inner = Tokenizer(models.BPE(vocab=vocabulary, merges=[], unk_token="<unk>"))
-    inner.pre_tokenizer, inner.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False), decoders.ByteLevel()
+    inner.pre_tokenizer, inner.decoder = (
+        pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
+        decoders.ByteLevel(),
+    )
     names = {"unk_token": "<unk>", "bos_token": "<s>", "eos_token": "<|end|>", "pad_token": "<|end|>"}
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=inner, additional_special_tokens=special[3:], **names)
     tokenizer.chat_template = (
@@ -58,8 +61,20 @@ def write_model(folder: Path) -> None:
         "{% if add_generation_prompt %}{{ '<|assistant|>' }}{% endif %}"
     )
     torch.manual_seed(0)
-    shape = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "num_key_value_heads": 1}
-    more = {"bos_token_id": 1, "eos_token_id": 2, "pad_token_id": 2, "tie_word_embeddings": True, "initializer_range": 0.5}
+    shape = {
+        "hidden_size": 8,
+        "intermediate_size": 8,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 1,
+        "num_key_value_heads": 1,
+    }
+    more = {
+        "bos_token_id": 1,
+        "eos_token_id": 2,
+        "pad_token_id": 2,
+        "tie_word_embeddings": True,
+        "initializer_range": 0.5,
+    }
     config = LlamaConfig(vocab_size=len(vocabulary), max_position_embeddings=256, **more, **shape)
     LlamaForCausalLM(config).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
@@ -67,10 +82,17 @@ def write_model(folder: Path) -> None:
 
 def write_data(folder: Path) -> None:
     """Pairs whose prompts are plain text, conversations of several turns, and a rule that scores."""
-    (folder / "rule.py").write_text("def letters(example, response):\n    return sum(map(str.isalpha, response.text))\n")
+    (folder / "rule.py").write_text(
+        "def letters(example, response):\n    return sum(map(str.isalpha, response.text))\n"
+    )
     pairs = [{"prompt": f"What comes after {n}?", "chosen": f"It is {n + 1}.", "rejected": "Soup."} for n in range(10)]
     turn = lambda role, content: {"role": role, "content": content}
-    chat = lambda n: [turn("user", f"Say {n}."), turn("assistant", f"{n}!"), turn("user", "Once more."), turn("assistant", f"{n}, {n}.")]
+    chat = lambda n: [
+        turn("user", f"Say {n}."),
+        turn("assistant", f"{n}!"),
+        turn("user", "Once more."),
+        turn("assistant", f"{n}, {n}."),
+    ]
     for name, rows in {"pairs": pairs, "chats": [{"messages": chat(n)} for n in range(12)]}.items():
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
@@ -90,7 +112,12 @@ def write_feedback(folder: Path) -> None:
     tasks = {
         "pair": (two, lambda n, item: {"choice": "ab"[item.shown.index(n)], "strength": "2"}),
         "rank": (two, lambda n, item: {f"rank_{place}": str(1 + (place + n) % 2) for place in range(2)}),
-        "rate": (two, lambda n, item: {f"{name}_{place}": str(5 - n) for name in ("helpful", "honest", "harmless") for place in range(2)}),
+        "rate": (
+            two,
+            lambda n, item: {
+                f"{name}_{place}": str(5 - n) for name in ("helpful", "honest", "harmless") for place in range(2)
+            },
+        ),
         "steps": (two[1:], lambda n, item: {"step_0": "-1" if n else "1"}),
         "spans": (two[1:], lambda n, item: {"passages_wrong": "It is 5."}),
         "write": ([], lambda n, item: {"text": f"It is {4 + n}."}),
@@ -145,7 +172,9 @@ def main(name: str) -> None:
             for file in folder.rglob(pattern):
                 file.unlink()
         for manifest in folder.rglob("run.json"):
-            manifest.write_text(manifest.read_text().replace(sys.executable, "python"))  # the place of this machine's Python
+            manifest.write_text(
+                manifest.read_text().replace(sys.executable, "python")
+            )  # the place of this machine's Python
         (folder / "expected.json").write_text(json.dumps({"commands": COMMANDS, **expected}, indent=1))
         with tarfile.open(here / f"{name}.tar.gz", "w:gz") as archive:
             archive.add(folder, name, filter=anonymous)

@@ -51,7 +51,9 @@ def test_the_environment_says_what_auto_means(monkeypatch: pytest.MonkeyPatch) -
         find_device()
 
 
-@pytest.mark.parametrize("wrong", [None, torch.ops.aten.silu.default, torch.ops.aten.gather.default, torch.ops.aten._fused_adamw_.default])
+@pytest.mark.parametrize(
+    "wrong", [None, torch.ops.aten.silu.default, torch.ops.aten.gather.default, torch.ops.aten._fused_adamw_.default]
+)
 def test_one_wrong_kernel_is_found(wrong: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     run = second._run
 
@@ -66,7 +68,9 @@ def test_one_wrong_kernel_is_found(wrong: Any, monkeypatch: pytest.MonkeyPatch) 
         assert computes_right.__wrapped__(DEVICE) == (wrong is None)
 
 
-def test_an_integrated_gpu_that_does_not_tell_its_free_memory_has_what_is_not_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_integrated_gpu_that_does_not_tell_its_free_memory_has_what_is_not_allocated(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def refuse(place: torch.device) -> tuple[int, int]:
         raise RuntimeError("The device doesn't support querying the available free memory.")
 
@@ -87,7 +91,9 @@ def test_a_gpu_without_bf16_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("native", [torch.float32, torch.bfloat16])
-def test_the_environment_overrides_the_hardware_but_not_an_explicit_precision(native: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_environment_overrides_the_hardware_but_not_an_explicit_precision(
+    native: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(device, "detect_dtype", lambda place: native)
     for value, expected in (("fp32", torch.float32), ("bf16", torch.bfloat16), ("auto", native), ("", native)):
         monkeypatch.setenv("PREFTUNE_PRECISION", value)

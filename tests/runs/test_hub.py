@@ -54,12 +54,24 @@ def test_push_and_data_of_the_hub_say_the_way_on(tmp_path: Path) -> None:
             "HF_HOME": str(tmp_path / "hub"),
             "HF_TOKEN": "hf_secretsecretsecret",
         }
-        environment = {**os.environ, **own, "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_TELEMETRY": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
-        shown = subprocess.run([sys.executable, "-c", code + away], capture_output=True, text=True, env=environment).stderr
-    push_gated, push_gone, data_gated, data_gone, push_away = [line for line in shown.splitlines() if line.startswith("preftune: ")]
+        environment = {
+            **os.environ,
+            **own,
+            "HF_HUB_OFFLINE": "0",
+            "HF_HUB_DISABLE_TELEMETRY": "1",
+            "PYTHONPATH": os.pathsep.join(sys.path),
+        }
+        shown = subprocess.run(
+            [sys.executable, "-c", code + away], capture_output=True, text=True, env=environment
+        ).stderr
+    push_gated, push_gone, data_gated, data_gone, push_away = [
+        line for line in shown.splitlines() if line.startswith("preftune: ")
+    ]
     assert "Accept its terms on https://huggingface.co/me/gated, and use a token" in push_gated
     assert "Check the name. If it is private, use a token with the right to it (`hf auth login`)" in push_gone
-    assert "Accept its terms on https://huggingface.co/datasets/me/gated" in data_gated and "Check the name" in data_gone
+    assert (
+        "Accept its terms on https://huggingface.co/datasets/me/gated" in data_gated and "Check the name" in data_gone
+    )
     assert f"http://127.0.0.1:{port} cannot be reached: check the network, or set HF_ENDPOINT" in push_away
     assert "secret" not in shown and "Traceback" not in shown
 
@@ -75,8 +87,16 @@ def test_a_data_set_with_several_configs_names_them(tmp_path: Path, monkeypatch:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HF_DATASETS_CACHE", str(tmp_path / "cache"))
     for name, split, says in (
-        ("me/several", "train", "this data set has several configs; choose one of main, socratic. Write me/several/main."),
-        ("me/several/other", "train", "there is no config 'other'; choose one of main, socratic. Write me/several/main."),
+        (
+            "me/several",
+            "train",
+            "this data set has several configs; choose one of main, socratic. Write me/several/main.",
+        ),
+        (
+            "me/several/other",
+            "train",
+            "there is no config 'other'; choose one of main, socratic. Write me/several/main.",
+        ),
         ("me/several/main", "test", "there is no split 'test', only train. Write me/several/main:train."),
     ):
         with pytest.raises(UserError) as error:
@@ -108,14 +128,18 @@ class BranchedHub:
         monkeypatch.setattr("huggingface_hub.HfApi.model_info", self.model_info)
         monkeypatch.setattr("huggingface_hub.hf_hub_download", self.download)
         monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", lambda *_, **__: None)
-        monkeypatch.setattr("huggingface_hub.get_hf_file_metadata", lambda _: SimpleNamespace(commit_hash=self.branches["main"]))
+        monkeypatch.setattr(
+            "huggingface_hub.get_hf_file_metadata", lambda _: SimpleNamespace(commit_hash=self.branches["main"])
+        )
 
     def folder(self, revision: str | None) -> Path:
         return self.root / self.branches.get(revision or "main", revision)
 
     def model_info(self, repository: str, revision: str | None) -> SimpleNamespace:
         folder = self.folder(revision)
-        return SimpleNamespace(sha=folder.name, siblings=[SimpleNamespace(rfilename=file.name) for file in folder.iterdir()])
+        return SimpleNamespace(
+            sha=folder.name, siblings=[SimpleNamespace(rfilename=file.name) for file in folder.iterdir()]
+        )
 
     def download(self, repository: str, name: str, revision: str | None) -> str:
         file = self.folder(revision) / name

@@ -34,7 +34,9 @@ def test_only_new_rows_are_read(log: MetricsLog, monkeypatch: pytest.MonkeyPatch
             amount += len(content)
             return content
 
-    monkeypatch.setattr(Path, "open", lambda path, mode="r", **options: Counted(path) if mode == "rb" else opened(path, mode, **options))
+    monkeypatch.setattr(
+        Path, "open", lambda path, mode="r", **options: Counted(path) if mode == "rb" else opened(path, mode, **options)
+    )
     assert reader.rows()[-1] == {"step": 101, "kind": "train", "loss": 0.5}
     assert amount < 200, "the last row that was known, and what came after it"
     monkeypatch.undo()

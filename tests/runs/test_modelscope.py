@@ -20,7 +20,13 @@ from preftune.runs import hub, modelscope
 from tests.servers import running
 
 WEIGHTS = bytes(range(256)) * 20
-MODEL = {"config.json": b"{}", "model.safetensors": WEIGHTS, "pytorch_model.bin": b"old", "README.md": b"# Tiny", "sub/extra.json": b"{}"}
+MODEL = {
+    "config.json": b"{}",
+    "model.safetensors": WEIGHTS,
+    "pytorch_model.bin": b"old",
+    "README.md": b"# Tiny",
+    "sub/extra.json": b"{}",
+}
 PAIR = {"prompt": "Open?", "chosen": "Until six.", "rejected": "No."}
 DATA = {"data/train.jsonl": json.dumps(PAIR).encode() + b"\n", "data/test.jsonl": b"{}\n", "logo.png": b"png"}
 
@@ -50,7 +56,10 @@ class Scope(BaseHTTPRequestHandler):
 
     def _list(self, files: dict[str, bytes]) -> list[dict[str, Any]]:
         digest = lambda name, content: "0" * 64 if name == self.damaged else hashlib.sha256(content).hexdigest()
-        return [{"Path": name, "Type": "blob", "Size": len(content), "Sha256": digest(name, content)} for name, content in files.items()]
+        return [
+            {"Path": name, "Type": "blob", "Size": len(content), "Sha256": digest(name, content)}
+            for name, content in files.items()
+        ]
 
     def _file(self, content: bytes, name: str) -> None:
         start = int((self.headers.get("range") or "bytes=0-")[6:-1])
@@ -85,7 +94,9 @@ def scope(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[type[Scop
         yield Scope
 
 
-def test_a_model_is_downloaded_once_and_a_broken_download_goes_on(scope: type[Scope], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_model_is_downloaded_once_and_a_broken_download_goes_on(
+    scope: type[Scope], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("MODELSCOPE_API_TOKEN", "ms-token")
     source = locate("modelscope:acme/tiny")
     folder = Path(source.path)
@@ -105,7 +116,11 @@ def test_a_data_set_is_read_with_its_splits(scope: type[Scope]) -> None:
 
 
 def test_what_goes_wrong_is_one_line(scope: type[Scope], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, words in (("acme/gone", "no such name"), ("acme/bad", "outside of the folder"), ("acme", "no name on ModelScope")):
+    for name, words in (
+        ("acme/gone", "no such name"),
+        ("acme/bad", "outside of the folder"),
+        ("acme", "no name on ModelScope"),
+    ):
         with pytest.raises(UserError, match=words):
             locate(f"modelscope:{name}")
     assert not list(tmp_path.rglob("out.json"))
@@ -127,7 +142,9 @@ def test_a_hub_that_does_not_answer_costs_no_minutes(tmp_path: Path, monkeypatch
     asked: list[Any] = []
     with running(TCPServer(("127.0.0.1", 0), lambda *connection: asked.append(connection))) as silent:  # type: ignore[arg-type]
         monkeypatch.setattr(constants, "ENDPOINT", f"http://127.0.0.1:{silent.server_address[1]}")
-        with pytest.raises(UserError, match=r"acme/tiny: this model is not on this machine.*HF_ENDPOINT.*modelscope:acme/tiny"):
+        with pytest.raises(
+            UserError, match=r"acme/tiny: this model is not on this machine.*HF_ENDPOINT.*modelscope:acme/tiny"
+        ):
             load_tokenizer(locate("acme/tiny"))
     hub.is_reachable.cache_clear()
     assert len(asked) == 1, "its libraries alone ask again and again, for 45 seconds"

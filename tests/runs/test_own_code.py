@@ -11,7 +11,9 @@ import pytest
 from preftune.runs import own_code
 from preftune.runs.manifest import RunManifest, RunSession, changes
 
-REWARDS = "import helpers\n\ndef reward():\n    return helpers.VALUE\n\ndef late():\n    import more\n    return more.VALUE\n"
+REWARDS = (
+    "import helpers\n\ndef reward():\n    return helpers.VALUE\n\ndef late():\n    import more\n    return more.VALUE\n"
+)
 
 
 @pytest.fixture(autouse=True)

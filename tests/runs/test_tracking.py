@@ -37,7 +37,10 @@ def scalars(run: Path) -> dict[str, list[tuple[int, float]]]:
     events = EventAccumulator(str(run / "tensorboard"))
     events.Reload()
     settings, *_ = events.Tensors("args")
-    assert "```" in settings.tensor_proto.string_val[0].decode() and '"prompts_per_step"' in settings.tensor_proto.string_val[0].decode()
+    assert (
+        "```" in settings.tensor_proto.string_val[0].decode()
+        and '"prompts_per_step"' in settings.tensor_proto.string_val[0].decode()
+    )
     return {tag: [(event.step, event.value) for event in events.Scalars(tag)] for tag in events.Tags()["scalars"]}
 
 
@@ -64,7 +67,12 @@ def test_trackio_reads_what_was_written(run: Path, tmp_path: Path) -> None:
         "import trackio; [one] = trackio.Api().runs('preftune');\n"
         "print(json.dumps([one.name, trackio.SQLiteStorage.get_logs('preftune', one.name)], default=str))"
     )
-    environment = {"TRACKIO_DIR": str(tmp_path / "trackio"), "PATH": "", "HOME": str(tmp_path), "PYTHONPATH": ":".join(sys.path)}
+    environment = {
+        "TRACKIO_DIR": str(tmp_path / "trackio"),
+        "PATH": "",
+        "HOME": str(tmp_path),
+        "PYTHONPATH": ":".join(sys.path),
+    }
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=environment)
     assert done.returncode == 0, done.stderr
     name, rows = json.loads(done.stdout.splitlines()[-1])
@@ -72,7 +80,9 @@ def test_trackio_reads_what_was_written(run: Path, tmp_path: Path) -> None:
     assert [row["step"] for row in rows if "train/rewards/margins" in row] == list(range(1, 31))
 
 
-@pytest.mark.parametrize("variables", [{"SWANLAB_PROJECT": "mine"}, pytest.param({"SWANLAB_MODE": "offline"}, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "variables", [{"SWANLAB_PROJECT": "mine"}, pytest.param({"SWANLAB_MODE": "offline"}, marks=pytest.mark.long)]
+)
 def test_swanlab_without_a_key_keeps_a_run_offline_until_it_is_sent(run: Path, variables: dict[str, str]) -> None:
     code = (
         "import threading; from pathlib import Path; from preftune.runs.tracking import trackers\n"
@@ -90,7 +100,18 @@ def test_mlflow_takes_judges_and_columns_of_any_name() -> None:
     """MLflow's own checks, without a store, which takes 20 s to make."""
     from mlflow.utils.validation import _validate_metric, _validate_param
 
-    names = ["helpful+short", "helpful_short", "评分", "a..b", "50% (a/b)?", "../up", "/x/", "a//b", "x" * 300, "y" * 300]
+    names = [
+        "helpful+short",
+        "helpful_short",
+        "评分",
+        "a..b",
+        "50% (a/b)?",
+        "../up",
+        "/x/",
+        "a//b",
+        "x" * 300,
+        "y" * 300,
+    ]
     taken = [mlflow_name(f"train/score_{name}") for name in names] + [mlflow_name(name) for name in names]
     for name in taken:
         _validate_metric(name, 1.0, 0, 0)
@@ -100,7 +121,9 @@ def test_mlflow_takes_judges_and_columns_of_any_name() -> None:
 
 
 @pytest.mark.long
-def test_wandb_writes_offline_and_nothing_reaches_the_console(run: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd) -> None:
+def test_wandb_writes_offline_and_nothing_reaches_the_console(
+    run: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd
+) -> None:
     """The whole way: the run's side starts the process, rows and responses arrive, the run ends."""
     (run / "responses.json").write_text(RESPONSES)
     for name in ("WANDB_API_KEY", "WANDB_MODE", "WANDB_DIR"):
@@ -133,7 +156,9 @@ def wandb_rows(file: Path) -> list[dict]:
         at += 7 + length
         if kind in (1, 4):  # the whole message, or its last part
             record = wandb_internal_pb2.Record.FromString(message)
-            rows.append({item.key or "/".join(item.nested_key): json.loads(item.value_json) for item in record.history.item})
+            rows.append(
+                {item.key or "/".join(item.nested_key): json.loads(item.value_json) for item in record.history.item}
+            )
             message = b""
     return rows
 
@@ -179,8 +204,23 @@ def test_names_are_those_of_trl() -> None:
     import trl
 
     source = "".join(path.read_text() for path in (Path(trl.__file__).parent / "trainer").glob("*_trainer.py"))
-    row = {"kind": "eval", "step": 3, "logp_chosen": 1.0, "logp_rejected": 1.0, "accuracy": 1.0, "margin": 1.0, "chosen_reward": 1.0}
-    row |= {"rejected_reward": 1.0, "score": 1.0, "score_std": 1.0, "equal_scores": 1.0, "response_tokens": 1.0, "clip_fraction": 1.0}
+    row = {
+        "kind": "eval",
+        "step": 3,
+        "logp_chosen": 1.0,
+        "logp_rejected": 1.0,
+        "accuracy": 1.0,
+        "margin": 1.0,
+        "chosen_reward": 1.0,
+    }
+    row |= {
+        "rejected_reward": 1.0,
+        "score": 1.0,
+        "score_std": 1.0,
+        "equal_scores": 1.0,
+        "response_tokens": 1.0,
+        "clip_fraction": 1.0,
+    }
     row |= {"finished": 0.75, "kl": 1.0, "entropy": 1.0, "policy_loss": 1.0, "tokens_seen": 7, "seconds": 1.0}
     names = {name.removeprefix("eval/"): value for name, value in trackers.tracked(row).items()}
     assert names.pop("finished") == 0.75 and names["completions/clipped_ratio"] == 0.25
@@ -196,7 +236,10 @@ def test_the_setting_takes_one_name_or_several() -> None:
 
     kind = run_config(Options, {})
     given = lambda word: load(kind, None, ["model=a", "data=b", "output=c", word]).report_to
-    assert given("report_to=wandb") == ("wandb",) and given("report_to=[wandb, tensorboard]") == ("wandb", "tensorboard")
+    assert given("report_to=wandb") == ("wandb",) and given("report_to=[wandb, tensorboard]") == (
+        "wandb",
+        "tensorboard",
+    )
     assert given("report_to=none") == () and issubclass(kind, RunConfig)
     with pytest.raises(UserError, match="report_to"):
         given("report_to=comet")

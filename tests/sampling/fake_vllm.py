@@ -58,7 +58,9 @@ def processed(logits: np.ndarray, body: dict[str, Any], before: Sequence[int]) -
     return log_softmax(x)
 
 
-def complete(body: dict[str, Any], logits: Logits, mode: str = "processed", rows: Logits | None = None) -> dict[str, Any]:
+def complete(
+    body: dict[str, Any], logits: Logits, mode: str = "processed", rows: Logits | None = None
+) -> dict[str, Any]:
     """The choice that a request gets; `rows` gives the logits behind every token of a text at once."""
     prompt, ids, told = list(body["prompt"]), list[int](), list[float]()
     random = np.random.default_rng(body.get("seed", 0))
@@ -80,7 +82,9 @@ def complete(body: dict[str, Any], logits: Logits, mode: str = "processed", rows
     read = None
     if body.get("prompt_logprobs") is not None:
         all_of = rows(prompt) if rows else [logits(prompt[: k + 1]) for k in range(len(prompt))]
-        told_of = lambda logp, token: {str(t): {"logprob": float(logp[t])} for t in {token, *np.argsort(-logp)[: body["prompt_logprobs"]]}}
+        told_of = lambda logp, token: {
+            str(t): {"logprob": float(logp[t])} for t in {token, *np.argsort(-logp)[: body["prompt_logprobs"]]}
+        }
         read = [None, *(told_of(log_softmax(all_of[k]), t) for k, t in enumerate(prompt[1:]))]
     return {
         "index": 0, "text": text(ids), "token_ids": ids, "prompt_token_ids": prompt, "finish_reason": finish, "stop_reason": reason,
@@ -160,7 +164,10 @@ class Fake(ThreadingHTTPServer):
 
     def server_bind(self) -> None:
         socketserver.TCPServer.server_bind(self)
-        self.server_name, self.server_port = "fake", self.server_address[1] if isinstance(self.server_address, tuple) else 0
+        self.server_name, self.server_port = (
+            "fake",
+            self.server_address[1] if isinstance(self.server_address, tuple) else 0,
+        )
 
     def handle_error(self, *_: Any) -> None:
         """Say nothing of a client that hung up."""
@@ -193,7 +200,9 @@ def main(words: list[str]) -> None:
     def reply(body: dict[str, Any], count: int) -> Any:
         after = plan.get("after", 5)
         if lives <= plan.get("dies", 0) and count > (after if lives == 1 else plan.get("later", after)):
-            os.write(1, b"ValueError: out of the world\n")  # one write: another request may die with the same words at once
+            os.write(
+                1, b"ValueError: out of the world\n"
+            )  # one write: another request may die with the same words at once
             os._exit(1)
         if lives <= plan.get("hangs", 0) and count > after:
             time.sleep(300)

@@ -17,7 +17,9 @@ class Served:
     """Answers with `model`, or with that in a folder, which reads its weights from a folder when it is told to, or does as if (`deaf`)."""
 
     def __init__(self, fake: Fake, model: Any) -> None:
-        self.inner = AutoModelForCausalLM.from_pretrained(model).float().eval() if isinstance(model, str | Path) else model
+        self.inner = (
+            AutoModelForCausalLM.from_pretrained(model).float().eval() if isinstance(model, str | Path) else model
+        )
         self.deaf = False
         self.folders: list[str] = []
         """Where it was told to read."""

@@ -52,5 +52,7 @@ class Reader(Receiver):
         return answer
 
     def take(self, key: dict[str, Any], described: dict[str, Any]) -> None:
-        memory = torch.from_file(base64.b64decode(key["shared"][1]).decode(), shared=True, size=key["size"], dtype=torch.uint8)
+        memory = torch.from_file(
+            base64.b64decode(key["shared"][1]).decode(), shared=True, size=key["size"], dtype=torch.uint8
+        )
         self.got |= cut(memory, **described)

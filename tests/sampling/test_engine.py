@@ -37,14 +37,22 @@ ALIKE = [[*range(20, 32), *prompt] for prompt in PROMPTS]
 """The same behind what a template might put before all of them."""
 
 
-def policy(kind: str = "llama", *, packed: bool = True, compute: torch.dtype = torch.float32, **changes: Any) -> LanguageModel:
+def policy(
+    kind: str = "llama", *, packed: bool = True, compute: torch.dtype = torch.float32, **changes: Any
+) -> LanguageModel:
     inner = tiny.model(kind, scale=2.0, **changes)
     inner.set_attn_implementation(NAME)
     return LanguageModel(inner, packed=packed, compute=compute)
 
 
 def drawn(
-    model: LanguageModel, sampling: Sampling, *, prompts: Sequence[Sequence[int]] = PROMPTS, n: int = 4, seed: int = 0, **options: Any
+    model: LanguageModel,
+    sampling: Sampling,
+    *,
+    prompts: Sequence[Sequence[int]] = PROMPTS,
+    n: int = 4,
+    seed: int = 0,
+    **options: Any,
 ):
     """All samples by (prompt, number)."""
     engine = Engine(model, ENDS, **options)
@@ -71,7 +79,9 @@ def test_on_a_gpu_the_cache_takes_a_third_of_the_free_memory(monkeypatch: pytest
 
 
 @pytest.mark.few(4)
-@pytest.mark.parametrize(("kind", "prompts"), [(kind, PROMPTS) for kind in tiny.ARCHITECTURES] + [("llama", ALIKE), ("gemma2", ALIKE)])
+@pytest.mark.parametrize(
+    ("kind", "prompts"), [(kind, PROMPTS) for kind in tiny.ARCHITECTURES] + [("llama", ALIKE), ("gemma2", ALIKE)]
+)
 def test_reported_log_probabilities_are_those_of_a_fresh_forward_pass(kind: str, prompts: list[list[int]]) -> None:
     """Every family: sliding windows shorter than the text, soft caps, learned positions; groups that end at different times."""
     model = policy(kind)
@@ -118,14 +128,18 @@ def test_many_short_prompts_after_a_few_long_ones() -> None:
     random = np.random.default_rng(0)
     prompts = [random.integers(7, 320, size).tolist() for size in [100] * 4 + [3] * 40]
     model, sampling = policy(), Sampling(max_new_tokens=20)
-    drawn_with = lambda size: {key: one.ids for key, one in drawn(model, sampling, prompts=prompts, n=1, cache_bytes=size).items()}
+    drawn_with = lambda size: {
+        key: one.ids for key, one in drawn(model, sampling, prompts=prompts, n=1, cache_bytes=size).items()
+    }
     assert drawn_with(250_000) == drawn_with(10**9)
 
 
 def test_what_all_prompts_begin_with_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
     read: list[int] = []
     forward = _Run._run_decoder
-    monkeypatch.setattr(_Run, "_run_decoder", lambda self, ids, *more: read.append(len(ids)) or forward(self, ids, *more))
+    monkeypatch.setattr(
+        _Run, "_run_decoder", lambda self, ids, *more: read.append(len(ids)) or forward(self, ids, *more)
+    )
     together = drawn(policy(), Sampling(max_new_tokens=30), prompts=ALIKE)
     assert read[0] == 12 + sum(map(len, PROMPTS))
     alone = drawn(policy(), Sampling(max_new_tokens=30), prompts=ALIKE, cache_bytes=1)
@@ -191,10 +205,14 @@ def test_responses_follow_the_enumerated_law_of_the_model(temperature: float) ->
     counts = Counter(s.ids for s in samples)
     assert set(counts) <= set(law)
     common = [ids for ids in law if law[ids] * 12_000 >= 5]
-    found = np.array([counts[ids] for ids in common] + [sum(counts.values()) - sum(counts[ids] for ids in common)], dtype=float)
+    found = np.array(
+        [counts[ids] for ids in common] + [sum(counts.values()) - sum(counts[ids] for ids in common)], dtype=float
+    )
     wanted = np.array([law[ids] for ids in common] + [1 - sum(law[ids] for ids in common)]) * 12_000
     keep = wanted > 0.5
-    assert len(common) > 20 and chisquare(found[keep], wanted[keep] * found[keep].sum() / wanted[keep].sum()).pvalue > 1e-3
+    assert (
+        len(common) > 20 and chisquare(found[keep], wanted[keep] * found[keep].sum() / wanted[keep].sum()).pvalue > 1e-3
+    )
 
 
 def test_greedy_is_transformers_greedy() -> None:
@@ -204,7 +222,12 @@ def test_greedy_is_transformers_greedy() -> None:
     for i, prompt in enumerate(PROMPTS):
         ids = torch.tensor([prompt])
         told = model.hf.generate(
-            ids, attention_mask=torch.ones_like(ids), do_sample=False, max_new_tokens=40, eos_token_id=sorted(ENDS), pad_token_id=0
+            ids,
+            attention_mask=torch.ones_like(ids),
+            do_sample=False,
+            max_new_tokens=40,
+            eos_token_id=sorted(ENDS),
+            pad_token_id=0,
         )
         assert found[i, 0].ids == tuple(told[0, len(prompt) :].tolist())
 
@@ -233,7 +256,10 @@ def test_the_window_cuts_and_a_prompt_that_fills_it_is_refused_before_anything_i
     model = policy(max_position_embeddings=16)
     found = list(Engine(model, frozenset()).generate([[7, 8, 9], list(range(20, 34))], 2, Sampling(max_new_tokens=40)))
     assert sorted(len(s.ids) for s in found) == [2, 2, 13, 13] and {s.finish for s in found} == {"length"}
-    for prompts, words in (([[7], list(range(20, 36))], "prompt 2: .*can read 16"), ([[]], "prompt 1: the prompt is empty")):
+    for prompts, words in (
+        ([[7], list(range(20, 36))], "prompt 2: .*can read 16"),
+        ([[]], "prompt 1: the prompt is empty"),
+    ):
         with pytest.raises(UserError, match=words):
             list(Engine(model, ENDS).generate(prompts, 1, Sampling()))
 
@@ -241,10 +267,14 @@ def test_the_window_cuts_and_a_prompt_that_fills_it_is_refused_before_anything_i
 def test_tokens_are_told_as_they_come_and_giving_up_keeps_what_has_ended() -> None:
     told: dict[tuple[int, int], list[int]] = {}
     model = policy()
-    found = drawn(model, Sampling(max_new_tokens=20), on_token=lambda i, n, token: told.setdefault((i, n), []).append(token))
+    found = drawn(
+        model, Sampling(max_new_tokens=20), on_token=lambda i, n, token: told.setdefault((i, n), []).append(token)
+    )
     assert {key: tuple(ids) for key, ids in told.items()} == {key: s.ids for key, s in found.items()}
     steps = itertools.count()
-    some = list(Engine(model, ENDS).generate(PROMPTS, 4, Sampling(max_new_tokens=20), should_stop=lambda: next(steps) == 6))
+    some = list(
+        Engine(model, ENDS).generate(PROMPTS, 4, Sampling(max_new_tokens=20), should_stop=lambda: next(steps) == 6)
+    )
     assert 0 < len(some) < len(found) and all(s.ids == found[s.prompt, s.number].ids for s in some)
 
 
@@ -275,7 +305,9 @@ def test_the_drawing_distribution_is_reported_beside_temperature_1(temperature: 
         np.testing.assert_allclose(sample.logp, z.log_softmax(-1).gather(1, at).squeeze(1), atol=1e-5)
         share, order = (z / temperature).softmax(-1).sort(descending=True)
         kept = torch.zeros_like(share).scatter(1, order, share * (share.cumsum(1) - share < 0.9))
-        np.testing.assert_allclose(sample.drawn_logp, (kept / kept.sum(1, keepdim=True)).gather(1, at).squeeze(1).log(), atol=1e-4)
+        np.testing.assert_allclose(
+            sample.drawn_logp, (kept / kept.sum(1, keepdim=True)).gather(1, at).squeeze(1).log(), atol=1e-4
+        )
 
 
 @pytest.mark.parametrize("bias", [True, False])
@@ -300,7 +332,11 @@ def test_a_store_keeps_what_is_in_use_when_it_grows() -> None:
     keys, values = store.reserve(1, 3, like)
     assert keys.shape == (2, 2, 4, 32) and values.shape == (2, 2, 32, 4)
     more_keys, more_values = store.reserve(5, 33, like)
-    assert more_keys.shape == (5, 2, 4, 64) and torch.equal(more_keys[:2, :, :, :32], keys) and torch.equal(more_values[:2, :, :32], values)
+    assert (
+        more_keys.shape == (5, 2, 4, 64)
+        and torch.equal(more_keys[:2, :, :, :32], keys)
+        and torch.equal(more_values[:2, :, :32], values)
+    )
     assert not more_keys[2:].any() and not more_values[:, :, 32:].any()
 
 
@@ -394,7 +430,9 @@ def model() -> LanguageModel:
 
 
 def test_a_thought_that_the_template_opens_is_in_the_answer_with_its_first_tag(model: LanguageModel) -> None:
-    tokenizer = ChatTokenizer(tiny.tokenizer(template=tiny.TEMPLATE.replace("<|assistant|>' }}", "<|assistant|><think>\n' }}")))
+    tokenizer = ChatTokenizer(
+        tiny.tokenizer(template=tiny.TEMPLATE.replace("<|assistant|>' }}", "<|assistant|><think>\n' }}"))
+    )
     pieces: list[str] = []
     text = answer(model, tokenizer, QUESTION, Sampling(12, 0.0), 0, pieces.append).text
     assert text.startswith("<think>\n") and "".join(pieces) == text
@@ -404,7 +442,9 @@ def test_a_continued_text_keeps_the_space_before_its_first_word(model: LanguageM
     tokenizer = ChatTokenizer(tiny.tokenizer())
     whole = answer(model, tokenizer, "Hello", Sampling(8, 0.0), 0, lambda piece: None)
     drops_first = tiny.tokenizer()  # as the tokenizers of Llama 2 and Mistral do
-    drops_first.backend_tokenizer.decoder = decoders.Sequence([decoders.ByteLevel(), decoders.Fuse(), decoders.Strip(whole.text[0], 1, 0)])
+    drops_first.backend_tokenizer.decoder = decoders.Sequence(
+        [decoders.ByteLevel(), decoders.Fuse(), decoders.Strip(whole.text[0], 1, 0)]
+    )
     assert drops_first.decode(tokenizer.tokenizer.encode(whole.text, add_special_tokens=False)) == whole.text[1:]
     assert answer(model, ChatTokenizer(drops_first), "Hello", Sampling(8, 0.0), 0, lambda piece: None) == whole
 
@@ -412,12 +452,20 @@ def test_a_continued_text_keeps_the_space_before_its_first_word(model: LanguageM
 def test_an_answer_ends_when_nobody_waits_for_it(model: LanguageModel) -> None:
     pieces: list[str] = []
     said = answer(
-        model, ChatTokenizer(tiny.tokenizer()), QUESTION, Sampling(200, 0.0), 0, pieces.append, should_stop=lambda: len(pieces) > 3
+        model,
+        ChatTokenizer(tiny.tokenizer()),
+        QUESTION,
+        Sampling(200, 0.0),
+        0,
+        pieces.append,
+        should_stop=lambda: len(pieces) > 3,
     )
     assert isinstance(said, TalkAnswer) and said.cut and said.tokens < 50 and said.text == "".join(pieces)
 
 
-def test_a_prompt_is_read_to_the_end_of_the_answer_as_at_its_beginning(model: LanguageModel, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_prompt_is_read_to_the_end_of_the_answer_as_at_its_beginning(
+    model: LanguageModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Some models read long texts with other angles. An answer without a limit ends before that."""
     tokenizer = ChatTokenizer(tiny.tokenizer())
     begins = len(tokenizer.encode_prompt(QUESTION))

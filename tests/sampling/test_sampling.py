@@ -67,7 +67,10 @@ def test_frequencies_follow_the_law_of_transformers_processors(sampling: Samplin
     rest = ~often & (expected > 0)
     found, wanted = counts[often], expected[often] * ROWS
     if rest.any():
-        found, wanted = torch.cat([found, counts[rest].sum()[None]]), torch.cat([wanted, expected[rest].sum()[None] * ROWS])
+        found, wanted = (
+            torch.cat([found, counts[rest].sum()[None]]),
+            torch.cat([wanted, expected[rest].sum()[None] * ROWS]),
+        )
     if len(found) > 1:
         assert chisquare(found.numpy(), (wanted * found.sum() / wanted.sum()).numpy()).pvalue > 1e-3
     torch.testing.assert_close(drawn.double(), expected.log()[tokens], atol=2e-5, rtol=0)
@@ -115,7 +118,10 @@ def test_rounding_never_draws_a_token_without_probability(vocabulary: int) -> No
 
 def test_a_nucleus_wider_than_the_candidates_is_sorted_whole() -> None:
     flat = torch.zeros(1, 5000)
-    tokens = {int(draw(flat, torch.tensor([u], dtype=torch.float64), Sampling(top_p=0.9))[0]) for u in np.linspace(0, 0.999, 40)}
+    tokens = {
+        int(draw(flat, torch.tensor([u], dtype=torch.float64), Sampling(top_p=0.9))[0])
+        for u in np.linspace(0, 0.999, 40)
+    }
     assert len(tokens) == 40
     _, _, drawn = draw(flat, torch.tensor([0.5], dtype=torch.float64), Sampling(top_p=0.9))
     assert drawn.exp().item() == pytest.approx(1 / 4500, rel=1e-3)
@@ -129,7 +135,9 @@ def test_greedy_takes_the_likeliest_and_its_draw_is_certain() -> None:
     assert torch.equal(tokens, logits.argmax(1)) and not drawn.any()
     torch.testing.assert_close(logp, logits.log_softmax(-1).amax(1))
     seen = torch.nn.functional.one_hot(tokens, 40).bool()
-    other, _, _ = draw(logits, torch.zeros(5, dtype=torch.float64), Sampling(temperature=0, repetition_penalty=9.0), seen)
+    other, _, _ = draw(
+        logits, torch.zeros(5, dtype=torch.float64), Sampling(temperature=0, repetition_penalty=9.0), seen
+    )
     assert torch.equal(other, penalise(logits, seen, 9.0).argmax(1)) and (other != tokens).any()
 
 

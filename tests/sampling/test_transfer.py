@@ -43,11 +43,15 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> Iterator[Fake]:
 
 
 @pytest.mark.parametrize("kind", [transfer.Transfer, transfer.WithinGpu])
-def test_what_arrives_is_what_a_folder_would_hold(kind: Any, fake: Fake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_arrives_is_what_a_folder_would_hold(
+    kind: Any, fake: Fake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(transfer, "shared_memory", shared_memory)
     tiny.save(tmp_path / "model", tie_word_embeddings=True)
     model = LanguageModel(load.load_causal_lm(load.locate(str(tmp_path / "model"))))
-    save_model(model, load.load_tokenizer(load.locate(str(tmp_path / "model"))), tmp_path / "saved", served=torch.float32)
+    save_model(
+        model, load.load_tokenizer(load.locate(str(tmp_path / "model"))), tmp_path / "saved", served=torch.float32
+    )
     nccl = kind is transfer.Transfer
     expected, receiver = load_file(tmp_path / "saved" / "model.safetensors"), Receiver() if nccl else Reader()
     fake.routes = {f"/{path}": receiver.route(path) for path in ROUTES}
@@ -100,7 +104,9 @@ def test_it_is_in_memory_where_there_is_room(tmp_path: Path, monkeypatch: pytest
 @pytest.mark.long
 def test_it_goes_with_an_owner_that_is_killed() -> None:
     code = "from preftune.training.online.policy_server import Scratch\none = Scratch(0)\nprint(one.path, flush=True)\ninput()"
-    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as owner:
+    with subprocess.Popen(
+        [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as owner:
         path = Path(owner.stdout.readline().strip())
         assert path.is_dir()
         owner.kill()

@@ -58,21 +58,29 @@ def same(a: dict[tuple[int, int], Sample], b: dict[tuple[int, int], Sample]) -> 
     )
 
 
-@pytest.mark.parametrize("sampling", [Sampling(12), SHAPED, Sampling(12, 0.0), Sampling(12, 0.0, repetition_penalty=1.5)])
+@pytest.mark.parametrize(
+    "sampling", [Sampling(12), SHAPED, Sampling(12, 0.0), Sampling(12, 0.0, repetition_penalty=1.5)]
+)
 def test_a_sample_is_what_the_server_drew_with_both_log_probabilities(fake: Fake, sampling: Sampling) -> None:
     found = drawn(client(fake), sampling)
     assert found.keys() == {(i, k) for i in range(4) for k in range(3)}
     shape = {"temperature": sampling.temperature, "repetition_penalty": sampling.repetition_penalty}
     shape |= {"top_p": sampling.top_p, "top_k": sampling.top_k, "min_p": sampling.min_p} if sampling.temperature else {}
     for (i, _), one in found.items():
-        assert one.finish == ("stop" if one.ids[-1] in ENDS else "length") and (one.finish == "stop" or len(one.ids) == 12)
+        assert one.finish == ("stop" if one.ids[-1] in ENDS else "length") and (
+            one.finish == "stop" or len(one.ids) == 12
+        )
         assert not ENDS & set(one.ids[:-1])
         for k, token in enumerate(one.ids):
             before = [*PROMPTS[i], *one.ids[:k]]
             assert one.logp[k] == pytest.approx(log_softmax(hashed(before))[token])
-            assert one.drawn_logp[k] == pytest.approx(processed(hashed(before), shape, before)[token] if sampling.temperature else 0.0)
+            assert one.drawn_logp[k] == pytest.approx(
+                processed(hashed(before), shape, before)[token] if sampling.temperature else 0.0
+            )
     ids = {one.ids for one in found.values()}
-    assert len(ids) > 9 if sampling.temperature else len(ids) == 4, "each response has its own draws; greedy ones have none"
+    assert len(ids) > 9 if sampling.temperature else len(ids) == 4, (
+        "each response has its own draws; greedy ones have none"
+    )
 
 
 def test_what_is_asked_for(fake: Fake) -> None:
@@ -81,7 +89,9 @@ def test_what_is_asked_for(fake: Fake) -> None:
     assert len({body["seed"] for body in asked}) == len(asked) == 8
     for body in asked:
         assert body["presence_penalty"] == body["frequency_penalty"] == 0
-        assert body["n"] == 1 and body["ignore_eos"] and body["return_token_ids"] and body["stop_token_ids"] == [0, 1, 2]
+        assert (
+            body["n"] == 1 and body["ignore_eos"] and body["return_token_ids"] and body["stop_token_ids"] == [0, 1, 2]
+        )
         assert [body[k] for k in ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "max_tokens")] == [
             0.7,
             0.9,
@@ -124,7 +134,9 @@ def test_a_stop_text_ends_the_text_before_it(fake: Fake) -> None:
 def test_the_window_cuts_what_may_be_asked_for(fake: Fake) -> None:
     fake.window = 9
     found = drawn(client(fake), Sampling(30), 2)
-    assert max(len(one.ids) for (i, _), one in found.items() if i == 2) == 3, "five tokens of prompt, one place left for reading it again"
+    assert max(len(one.ids) for (i, _), one in found.items() if i == 2) == 3, (
+        "five tokens of prompt, one place left for reading it again"
+    )
     fake.window = 6
     with pytest.raises(UserError, match="prompt 3: a prompt of 5 tokens fills the server's window of 6"):
         drawn(client(fake))
@@ -140,7 +152,11 @@ def test_stumbles_cost_nothing(fake: Fake, monkeypatch: pytest.MonkeyPatch) -> N
         if count % 3:
             return None
         one = stumbles[(count // 3) % len(stumbles)]
-        return (200, {"choices": [fake_vllm.complete(body, hashed) | {"finish_reason": "abort"}]}) if one == "abort" else one
+        return (
+            (200, {"choices": [fake_vllm.complete(body, hashed) | {"finish_reason": "abort"}]})
+            if one == "abort"
+            else one
+        )
 
     fake.reply = reply
     assert same(drawn(client(fake), SHAPED), whole)
@@ -171,11 +187,20 @@ def broken(**changes: Any) -> Any:
 @pytest.mark.parametrize(
     ("reply", "said"),
     [
-        (lambda body, count: (count > 1 and (400, {"error": {"message": "too long"}})) or None, "refuses with status 400: too long"),
-        (lambda body, count: (count > 1 and (401, {"error": "Unauthorized"})) or None, "refuses with status 401: Unauthorized"),
+        (
+            lambda body, count: (count > 1 and (400, {"error": {"message": "too long"}})) or None,
+            "refuses with status 400: too long",
+        ),
+        (
+            lambda body, count: (count > 1 and (401, {"error": "Unauthorized"})) or None,
+            "refuses with status 401: Unauthorized",
+        ),
         (lambda body, count: (count > 1 and (200, {"choices": []})) or None, "no completion of vLLM"),
         (lambda body, count: (count > 1 and (200, b"<html>")) or None, "no completion of vLLM"),
-        (lambda body, count: (count > 1 and (200, {"choices": [fake_vllm.complete(body, hashed)] * 2})) or None, "no completion of vLLM"),
+        (
+            lambda body, count: (count > 1 and (200, {"choices": [fake_vllm.complete(body, hashed)] * 2})) or None,
+            "no completion of vLLM",
+        ),
         (broken(token_ids=[3, 4]), "do not fit"),
         (broken(token_ids=None), "no completion of vLLM"),
         (broken(token_ids=[], logprobs={"token_logprobs": []}), "do not fit"),
@@ -196,7 +221,9 @@ def test_nonsense_is_one_line(fake: Fake, monkeypatch: pytest.MonkeyPatch, reply
 
 
 def test_no_vllm_at_the_address(fake: Fake) -> None:
-    fake.RequestHandlerClass = type("Other", (fake_vllm.Handler,), {"do_GET": lambda self: self.answer(200, {"hello": 1})})
+    fake.RequestHandlerClass = type(
+        "Other", (fake_vllm.Handler,), {"do_GET": lambda self: self.answer(200, {"hello": 1})}
+    )
     with pytest.raises(UserError, match="this is no vLLM server"):
         drawn(client(fake))
 
@@ -257,7 +284,9 @@ def test_a_temperature_that_vllm_would_change_is_refused(fake: Fake) -> None:
 
 
 @pytest.mark.parametrize("nccl", [False, True])
-def test_a_cache_that_is_still_in_use_is_emptied_a_moment_later(nccl: bool, fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cache_that_is_still_in_use_is_emptied_a_moment_later(
+    nccl: bool, fake: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """vLLM then answers `success: false` with status 200."""
     answers, seen = [False, False, True], list[str]()
     fake.routes["/reset_encoder_cache"] = lambda body: (seen.append("images"), (200, {}))[1]
@@ -299,10 +328,17 @@ def test_settings_that_cannot_be_are_refused(given: dict[str, Any], said: str) -
 def test_agreement_in_numbers() -> None:
     """By hand: d = (ln 2, -ln 2): mean |d| = ln 2; k3 = ((2 - 1 - ln 2) + (1/2 - 1 + ln 2)) / 2 = 1/4."""
     found = Agreement.of([-1.0, -2.0], [-1 + np.log(2), -2 - np.log(2)])
-    assert (found.tokens, found.mean, found.most, found.k3) == (2, pytest.approx(np.log(2)), pytest.approx(np.log(2)), pytest.approx(0.25))
+    assert (found.tokens, found.mean, found.most, found.k3) == (
+        2,
+        pytest.approx(np.log(2)),
+        pytest.approx(np.log(2)),
+        pytest.approx(0.25),
+    )
     rng = np.random.default_rng(0)
     assert all(Agreement.of(rng.normal(size=9), rng.normal(size=9)).k3 >= 0 for _ in range(100))
-    assert "same model" in summary(found, torch.bfloat16) and "same model" not in summary(Agreement.of([0.0], [0.1]), torch.bfloat16)
+    assert "same model" in summary(found, torch.bfloat16) and "same model" not in summary(
+        Agreement.of([0.0], [0.1]), torch.bfloat16
+    )
 
 
 def test_k3_estimates_the_divergence() -> None:
@@ -367,7 +403,9 @@ def test_weights_that_did_not_arrive_are_noticed_even_after_a_step_below_the_tol
 
 
 @pytest.mark.parametrize("lora", [False, True], ids=["weights", "adapter"])
-def test_the_proof_is_read_in_fp32_whatever_the_training_rounds_to(lora: bool, fake: Fake, trained: Any, tmp_path: Path) -> None:
+def test_the_proof_is_read_in_fp32_whatever_the_training_rounds_to(
+    lora: bool, fake: Fake, trained: Any, tmp_path: Path
+) -> None:
     """A server without rounding agrees to 1e-4 with a policy that trains in bf16, and whose own numbers there are far off."""
     from preftune.models.lora import Adapter
 
@@ -394,7 +432,9 @@ def test_the_proof_is_read_in_fp32_whatever_the_training_rounds_to(lora: bool, f
 
 @pytest.mark.parametrize(("compute", "noise"), [(torch.float32, 1e-5), (torch.bfloat16, 0.02), (torch.bfloat16, 0.06)])
 @pytest.mark.parametrize("size", [1e-6, 1e-3, 0.05, 1.0])
-def test_noise_raises_no_alarm_and_weights_that_came_in_part_do(compute: torch.dtype, noise: float, size: float) -> None:
+def test_noise_raises_no_alarm_and_weights_that_came_in_part_do(
+    compute: torch.dtype, noise: float, size: float
+) -> None:
     alarms = missed = 0
     for seed in range(200):
         rng = np.random.default_rng(seed)

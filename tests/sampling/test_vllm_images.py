@@ -26,11 +26,16 @@ def test_a_server_reads_the_images_and_its_prompt_is_compared(tmp_path: Path) ->
     folder = str(tiny_images.save(tmp_path / "model"))
     processor, tokenizer, added = AutoProcessor.from_pretrained(folder), load_tokenizer(locate(folder)), list[int]()
     image = tiny_images.picture(tmp_path / "red.png", "red")
-    prompts = [tokenizer.encode_prompt([Message("user", "Hi<image>!", {"images": [image]})]), tokenizer.encode_prompt("Hi")]
+    prompts = [
+        tokenizer.encode_prompt([Message("user", "Hi<image>!", {"images": [image]})]),
+        tokenizer.encode_prompt("Hi"),
+    ]
 
     def chat(body: dict[str, Any]) -> tuple[int, Any]:
         turns = [{**turn, "content": [_part(part) for part in turn["content"]]} for turn in body["messages"]]
-        read = processor.apply_chat_template(turns, tokenize=True, return_dict=True, add_generation_prompt=True)["input_ids"][0]
+        read = processor.apply_chat_template(turns, tokenize=True, return_dict=True, add_generation_prompt=True)[
+            "input_ids"
+        ][0]
         choice = fake_vllm.complete({**body, "prompt": [*read, *added]}, lambda ids: fake_vllm.hashed(ids[-3:]))
         told = {"content": [{"logprob": value} for value in choice["logprobs"]["token_logprobs"]]}
         return 200, {"prompt_token_ids": choice.pop("prompt_token_ids"), "choices": [{**choice, "logprobs": told}]}

@@ -51,7 +51,9 @@ def sides(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     prompts = [ids for e in found if len(ids := tokenizer.encode_prompt(e.prompt)) <= 200][:6]
     said: list[str] = []
     config = VllmConfig(python=PYTHON, arguments=("--max-model-len", "1024"))
-    with VllmServer(config, str(folder), tokenizer.turn_ends, tokenizer.decode, compute=request.param, say=said.append) as server:
+    with VllmServer(
+        config, str(folder), tokenizer.turn_ends, tokenizer.decode, compute=request.param, say=said.append
+    ) as server:
         yield server, model, tokenizer, prompts, said
 
 
@@ -62,7 +64,12 @@ def paired(prompts: Any, samples: Any) -> Any:
 def test_log_probabilities_are_the_trainer_s(sides: Any) -> None:
     server, model, tokenizer, prompts, _ = sides
     noise = NOISE[model.backbone.compute]
-    for sampling in (Sampling(24), Sampling(24, 0.7, 0.9, 50, 0.0, 1.1), Sampling(24, 0.0), Sampling(48, 0.6, stop=("the", "\n"))):
+    for sampling in (
+        Sampling(24),
+        Sampling(24, 0.7, 0.9, 50, 0.0, 1.1),
+        Sampling(24, 0.0),
+        Sampling(48, 0.6, stop=("the", "\n")),
+    ):
         found = list(server.generate(prompts, 2, sampling, 3))
         assert len(found) == 12
         agreed = agreement(model, paired(prompts, found))
@@ -70,12 +77,16 @@ def test_log_probabilities_are_the_trainer_s(sides: Any) -> None:
         assert agreed.mean < noise and agreed.k3 < noise
         for one in found:
             ended = one.ids[-1] in tokenizer.turn_ends
-            assert (one.finish == "stop") == (ended or one.text_end is not None) and not tokenizer.turn_ends & set(one.ids[:-1])
+            assert (one.finish == "stop") == (ended or one.text_end is not None) and not tokenizer.turn_ends & set(
+                one.ids[:-1]
+            )
             if one.text_end is not None:
                 assert tokenizer.decode(one.ids)[one.text_end :].startswith(("the", "\n"))
         if model.backbone.compute == torch.float32:  # in bf16 rounding decides between likely tokens
             again = {(s.prompt, s.number): s.ids for s in server.generate(prompts, 2, sampling, 3)}
-            assert sum(again[s.prompt, s.number] == s.ids for s in found) >= 10, "the same seed draws the same but for rounding"
+            assert sum(again[s.prompt, s.number] == s.ids for s in found) >= 10, (
+                "the same seed draws the same but for rounding"
+            )
 
 
 def test_the_shaped_distribution_is_ours(sides: Any) -> None:
@@ -104,7 +115,9 @@ def test_greedy_is_ours(sides: Any) -> None:
     if model.backbone.compute != torch.float32:
         pytest.skip("in bf16 rounding decides between likely tokens")
     theirs = {s.prompt: s.ids for s in server.generate(prompts, 1, Sampling(24, 0.0))}
-    assert theirs == {s.prompt: s.ids for s in Engine(model, tokenizer.turn_ends).generate(prompts, 1, Sampling(24, 0.0))}
+    assert theirs == {
+        s.prompt: s.ids for s in Engine(model, tokenizer.turn_ends).generate(prompts, 1, Sampling(24, 0.0))
+    }
 
 
 def test_more_prompts_than_a_batch_holds(sides: Any) -> None:
@@ -141,7 +154,9 @@ def test_new_weights_arrive_and_old_ones_would_be_noticed(sides: Any, tmp_path: 
         agreed = server.push(model, tokenizer, tmp_path)
         print(f"\nafter a step of {size}: {agreed}")
         assert agreed.mean < noise
-        assert agreement(model, paired(prompts, server.generate(prompts, 1, Sampling(12), 3))).mean < noise, "no old key or value is left"
+        assert agreement(model, paired(prompts, server.generate(prompts, 1, Sampling(12), 3))).mean < noise, (
+            "no old key or value is left"
+        )
     assert said == [], "none of it needed a new start"
     os.killpg(server.services[0].child._process.pid, signal.SIGKILL)
     found = list(server.generate(prompts, 1, Sampling(12), 9))
@@ -175,7 +190,10 @@ def test_weights_arrive_without_a_file(weights: str, tmp_path: Path, monkeypatch
         folder = tmp_path / f"tied-{tied}"
         tiny.save(folder, scale=2.0, tie_word_embeddings=tied, hidden_size=128, head_dim=32)
         source = load.locate(str(folder))
-        tokenizer, model = load.load_tokenizer(source), LanguageModel(load.load_causal_lm(source), compute=torch.float32)
+        tokenizer, model = (
+            load.load_tokenizer(source),
+            LanguageModel(load.load_causal_lm(source), compute=torch.float32),
+        )
         arguments = ("--weight-transfer-config", '{"backend": "gloo"}') if weights == "nccl" else ()
         config = VllmConfig.model_validate({"python": PYTHON, "weights": weights, "arguments": arguments})
         server = VllmServer(config, str(folder), tokenizer.turn_ends, tokenizer.decode, compute=torch.float32)
@@ -195,13 +213,17 @@ def test_weights_arrive_without_a_file(weights: str, tmp_path: Path, monkeypatch
 def test_images_are_read_alike_also_by_new_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tiny_images, "TEXT", {**tiny_images.TEXT, "hidden_size": 128, "head_dim": 32})
     folder = tiny_images.save(tmp_path / "model")
-    weights = load_file(folder / "model.safetensors")  # vLLM 0.32 knows the weights that read images by the names of older models
+    weights = load_file(
+        folder / "model.safetensors"
+    )  # vLLM 0.32 knows the weights that read images by the names of older models
     named = {name.replace("vision_tower.", "vision_tower.vision_model."): tensor for name, tensor in weights.items()}
     save_file(named, folder / "model.safetensors", {"format": "pt"})
     tokenizer, model = load.load_tokenizer(load.locate(str(folder))), open_policy(str(folder), compute=torch.float32)
     files = [tiny_images.picture(tmp_path / f"{colour}.png", colour) for colour in ("red", "blue")]
     prompts = [tokenizer.encode_prompt([Message("user", "Hi<image>!", {"images": [file]})]) for file in files]
-    with VllmServer(VllmConfig(python=PYTHON), str(folder), tokenizer.turn_ends, tokenizer.decode, compute=torch.float32) as server:
+    with VllmServer(
+        VllmConfig(python=PYTHON), str(folder), tokenizer.turn_ends, tokenizer.decode, compute=torch.float32
+    ) as server:
         for _ in range(2):
             samples = list(server.generate(prompts, 3, Sampling(12), 3))
             assert len(samples) == 6 and agreement(model, paired(prompts, samples)).mean < 1e-4

@@ -78,7 +78,9 @@ def whole(python: str, tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[i
         return {key: s.ids for key, s in drawn(one).items()}
 
 
-def test_how_it_is_started_and_that_nothing_is_left_of_it(python: str, model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_how_it_is_started_and_that_nothing_is_left_of_it(
+    python: str, model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PYTHONPATH", "/elsewhere")
     with server(python, model, plan={"child": True}, arguments=("--max-model-len", "99")) as one:
         assert len(drawn(one)) == 16
@@ -89,10 +91,16 @@ def test_how_it_is_started_and_that_nothing_is_left_of_it(python: str, model: Pa
     assert all(map(wait_gone, pids)) and not folder.exists()
     words, environment = (json.loads((model / name).read_text()) for name in ("words", "environment"))
     assert words[-2:] == ["--max-model-len", "99"] and "--host" not in words and "--trust-remote-code" not in words
-    assert words[words.index("--dtype") + 1] == "float32" and words[words.index("--logprobs-mode") + 1] == "processed_logprobs"
+    assert (
+        words[words.index("--dtype") + 1] == "float32"
+        and words[words.index("--logprobs-mode") + 1] == "processed_logprobs"
+    )
     assert words[words.index("--load-format") + 1] == "safetensors"
     assert torch.cuda.is_available() or "--no-enable-chunked-prefill" in words, "vLLM 0.32 dies with it on a CPU"
-    assert environment["VLLM_NO_USAGE_STATS"] == environment["DO_NOT_TRACK"] == "1" and environment["VLLM_CPU_KVCACHE_SPACE"] == "3"
+    assert (
+        environment["VLLM_NO_USAGE_STATS"] == environment["DO_NOT_TRACK"] == "1"
+        and environment["VLLM_CPU_KVCACHE_SPACE"] == "3"
+    )
     assert environment["PYTHONPATH"] == str(folder / "python")
 
 
@@ -182,7 +190,10 @@ def test_one_that_dies_again_and_again_is_given_up(python: str, model: Path) -> 
 
 
 def test_one_that_never_comes_up_says_why(python: str, model: Path) -> None:
-    with server(python, model, plan={"never": True}) as one, pytest.raises(UserError, match="RuntimeError: the engine has no room"):
+    with (
+        server(python, model, plan={"never": True}) as one,
+        pytest.raises(UserError, match="RuntimeError: the engine has no room"),
+    ):
         drawn(one)
     assert (model / "starts").read_text() == "1"
 
@@ -207,7 +218,9 @@ def test_the_folder_goes_with_an_owner_that_left_without_a_word(tmp_path: Path, 
     """However soon after the pipe closes the command ends: of a killed owner the pipe closes before the system calls it dead."""
     folder = tmp_path / "folder"
     folder.mkdir()
-    one = subprocess.Popen([sys.executable, launch.__file__, str(folder), "sleep", "60"], stdin=subprocess.PIPE, start_new_session=True)
+    one = subprocess.Popen(
+        [sys.executable, launch.__file__, str(folder), "sleep", "60"], stdin=subprocess.PIPE, start_new_session=True
+    )
     time.sleep(0.5)
     one.stdin.write(said)
     one.stdin.close()

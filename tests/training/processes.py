@@ -59,10 +59,15 @@ def _command(words: tuple[str, ...]) -> None:
     os._exit(run(words))
 
 
-def run_world(target: Callable[..., Any], *args: Any, size: int = 2, failpoints: Mapping[int, str] | None = None) -> list[int | None]:
+def run_world(
+    target: Callable[..., Any], *args: Any, size: int = 2, failpoints: Mapping[int, str] | None = None
+) -> list[int | None]:
     """`target(*args)` in every process of a run, in the place that torchrun would give it; their exit codes. `failpoints` are by rank."""
     port = free_port()
-    every = [start(_as_rank, rank, size, port, target, args, failpoint=(failpoints or {}).get(rank, "")) for rank in range(size)]
+    every = [
+        start(_as_rank, rank, size, port, target, args, failpoint=(failpoints or {}).get(rank, ""))
+        for rank in range(size)
+    ]
     for one in every:
         one.join(NEVER)
     return [one.exitcode for one in every]

@@ -124,7 +124,10 @@ def is_timing(key: str) -> bool:
 
 def rows(output: Path) -> list[dict[str, Any]]:
     """The rows of the run's metrics without what no two runs share."""
-    return [{key: value for key, value in row.items() if not key.startswith(TIMINGS)} for row in read_metrics(output / "metrics.jsonl")]
+    return [
+        {key: value for key, value in row.items() if not key.startswith(TIMINGS)}
+        for row in read_metrics(output / "metrics.jsonl")
+    ]
 
 
 def assert_same(output: Path, whole: Path, *, last_only: bool = False) -> None:
@@ -132,7 +135,9 @@ def assert_same(output: Path, whole: Path, *, last_only: bool = False) -> None:
     for ours, theirs in itertools.zip_longest(rows(output), rows(whole)):
         assert ours == theirs
     assert digests(output, last_only=last_only) == digests(whole, last_only=last_only)
-    hidden = [path.name for path in (*output.iterdir(), *(output / "checkpoints").iterdir()) if path.name.startswith(".tmp")]
+    hidden = [
+        path.name for path in (*output.iterdir(), *(output / "checkpoints").iterdir()) if path.name.startswith(".tmp")
+    ]
     assert not hidden
 
 

@@ -58,7 +58,11 @@ def killed_once(words: list[str], log: Path, chance: random.Random, names: Count
     else:
         process = runs.start(words, log, trace)
         deadline = time.monotonic() + 30
-        while not any("microbatch" in name for name in runs.passed(trace)) and process.is_alive() and time.monotonic() < deadline:
+        while (
+            not any("microbatch" in name for name in runs.passed(trace))
+            and process.is_alive()
+            and time.monotonic() < deadline
+        ):
             time.sleep(0.002)
         process.join(chance.random() * 0.25)
         process.kill()
@@ -97,7 +101,9 @@ def soak(name: str, root: Path, folder: Path, chance: random.Random, precision: 
         same = True
     except AssertionError:
         same = False
-    by_place = Counter({place: sum(n for end, n in ends.items() if end.split(".")[0] == key) for key, place in PLACES.items()})
+    by_place = Counter(
+        {place: sum(n for end, n in ends.items() if end.split(".")[0] == key) for key, place in PLACES.items()}
+    )
     by_place["while starting"] = ends.total() - by_place.total()
     places = ", ".join(f"{n} {place}" for place, n in by_place.items() if n)
     files = len(runs.digests(folder / "whole", last_only=True))

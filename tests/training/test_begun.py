@@ -25,12 +25,14 @@ def config(folder: Path, *words: str, method: str = "sft") -> RunConfig:
 
 
 def manifest(one: RunConfig, **changed: Any) -> RunManifest:
-    return RunManifest.begin("sft", one.model_dump(mode="json"), given=given(one), data={}, session=RunSession.begin([], 1)).model_copy(
-        update=changed
-    )
+    return RunManifest.begin(
+        "sft", one.model_dump(mode="json"), given=given(one), data={}, session=RunSession.begin([], 1)
+    ).model_copy(update=changed)
 
 
-def began(folder: Path, *words: str, then: dict[str, Any] | None = None, without: tuple[str, ...] = (), old: bool = False) -> None:
+def began(
+    folder: Path, *words: str, then: dict[str, Any] | None = None, without: tuple[str, ...] = (), old: bool = False
+) -> None:
     """A run that was begun with these words, in a release that had other defaults (`then`) and lacked some settings."""
     run = manifest(config(folder, *words))
     plain = {key: value for key, value in {**run.config, **(then or {})}.items() if key not in without}
@@ -42,7 +44,9 @@ def goes_on(folder: Path, *words: str) -> RunConfig:
     """The config with which this command continues the run. Raises UserError if it may not."""
     one = as_begun(config(folder, *words), Console(file=io.StringIO()))
     with RunDirectory(folder) as directory:
-        decision = directory.decide_resume(manifest(one), "auto", may_change=MAY_CHANGE, as_today=lambda run: as_today(type(one), run))
+        decision = directory.decide_resume(
+            manifest(one), "auto", may_change=MAY_CHANGE, as_today=lambda run: as_today(type(one), run)
+        )
     assert decision != "fresh"
     return one
 
@@ -64,7 +68,11 @@ def test_a_setting_that_is_new_changes_no_run(tmp_path: Path) -> None:
 
 def test_a_setting_that_was_given_must_be_given_again(tmp_path: Path) -> None:
     began(tmp_path, "lr=0.5", "data.columns={prompt: q}", "lora.rank=2")
-    for left_out in (["lr=0.5", "lora.rank=2"], ["lr=0.5", "data.columns={prompt: q}"], ["lora.rank=2", "data.columns={prompt: q}"]):
+    for left_out in (
+        ["lr=0.5", "lora.rank=2"],
+        ["lr=0.5", "data.columns={prompt: q}"],
+        ["lora.rank=2", "data.columns={prompt: q}"],
+    ):
         with pytest.raises(UserError, match=r"config (data\.columns|lora|lr)"):
             goes_on(tmp_path, *left_out)
 

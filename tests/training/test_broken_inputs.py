@@ -37,13 +37,18 @@ BROKEN: dict[str, Case] = {
     "missing file": (lambda f: [f"data.path={f}/none.jsonl"], ("none.jsonl",)),
     "missing model": (lambda f: [f"model={f}/none"], ("none", "no such file")),
     "truncated JSON": (lambda f: [f"data.path={pairs(f / 'd.jsonl', GOOD, json.dumps(GOOD)[:30])}"], ("d.jsonl:2",)),
-    "empty response": (lambda f: [f"data.path={pairs(f / 'd.jsonl', GOOD, {**GOOD, 'chosen': ''})}"], ("d.jsonl:2", "empty")),
+    "empty response": (
+        lambda f: [f"data.path={pairs(f / 'd.jsonl', GOOD, {**GOOD, 'chosen': ''})}"],
+        ("d.jsonl:2", "empty"),
+    ),
     "prompt longer than the window": (
         lambda f: [f"data.path={pairs(f / 'd.jsonl', {**GOOD, 'prompt': 'x' * 999})}"],
         ("prompt_too_long", "d.jsonl:1", "max_length"),
     ),
     "all-masked record": (
-        lambda f: [f"data.path={pairs(f / 'd.jsonl', {'prompt': 'hi', 'responses': [{'text': '', 'finished': False}]})}"],
+        lambda f: [
+            f"data.path={pairs(f / 'd.jsonl', {'prompt': 'hi', 'responses': [{'text': '', 'finished': False}]})}"
+        ],
         ("d.jsonl:1",),
     ),
     "unknown format": (lambda f: [f"data.path={pairs(f / 'd.jsonl', {'a': 1, 'b': 2})}"], ("d.jsonl", "format")),
@@ -57,7 +62,9 @@ BROKEN: dict[str, Case] = {
 
 
 def one_line(text: str) -> str:
-    lines = [line for line in text.strip().split("\n") if line and " learns from " not in line]  # what a run says at its start
+    lines = [
+        line for line in text.strip().split("\n") if line and " learns from " not in line
+    ]  # what a run says at its start
     assert len(lines) == 1, text
     assert lines[0].startswith("preftune: ") and "Traceback" not in text
     return lines[0]
@@ -67,7 +74,9 @@ PLAIN = ("eval_fraction=0", "eval_every=null")
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_one_clear_line_and_exit_code_2(name: str, tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_one_clear_line_and_exit_code_2(
+    name: str, tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     words, expected = BROKEN[name]
     changed = words(tmp_path)
     keys = {word.split("=")[0] for word in changed}
@@ -79,7 +88,9 @@ def test_one_clear_line_and_exit_code_2(name: str, tiny_llama: Path, tmp_path: P
     assert captured.out == ""
     assert not (tmp_path / "run" / "run.json").exists()  # nothing that a corrected command would stumble over
     corrected = pairs(tmp_path / "good.jsonl", GOOD, GOOD)
-    assert runs.train(command("dpo", tiny_llama, tmp_path / "run", f"data.path={corrected}", *PLAIN, "max_steps=1")) == 0
+    assert (
+        runs.train(command("dpo", tiny_llama, tmp_path / "run", f"data.path={corrected}", *PLAIN, "max_steps=1")) == 0
+    )
 
 
 # ---- a disk that is full
@@ -123,7 +134,10 @@ def test_a_full_disk_loses_nothing_and_the_run_goes_on_when_there_is_room(
     assert run_limited(words, log, limit) == 2
     last = log.read_text().strip().split("\n")[-1]
     step = 4 if where == "checkpoint" else 2
-    assert f"step-{step:08d}: saving the checkpoint of step {step} failed: File too large. Raise the file size limit" in last
+    assert (
+        f"step-{step:08d}: saving the checkpoint of step {step} failed: File too large. Raise the file size limit"
+        in last
+    )
     assert "Traceback" not in log.read_text()
     assert read_manifest(tmp_path / "run").status == "failed"  # type: ignore[union-attr]
     found = load_latest(tmp_path / "run" / "checkpoints")
@@ -147,12 +161,22 @@ def test_a_disk_that_is_full_at_the_final_save(whole: Path, tiny_llama: Path, tm
 
 @pytest.mark.few(1)
 @pytest.mark.parametrize(
-    "point", ["metrics.before:raise-enospc:4", "checkpoint.optimizer.safetensors:raise-enospc:2", "run.json.written:raise-enospc"]
+    "point",
+    [
+        "metrics.before:raise-enospc:4",
+        "checkpoint.optimizer.safetensors:raise-enospc:2",
+        "run.json.written:raise-enospc",
+    ],
 )
-def test_no_space_left_anywhere_is_one_line_and_can_be_mended(point: str, whole: Path, tiny_llama: Path, tmp_path: Path) -> None:
+def test_no_space_left_anywhere_is_one_line_and_can_be_mended(
+    point: str, whole: Path, tiny_llama: Path, tmp_path: Path
+) -> None:
     words, log = command("sft", tiny_llama, tmp_path / "run"), tmp_path / "log"
     assert runs.run(words, log, failpoint=point) == 2
-    assert "failed: No space left on device. Free some space on this disk, then run the same command again." in log.read_text()
+    assert (
+        "failed: No space left on device. Free some space on this disk, then run the same command again."
+        in log.read_text()
+    )
     assert "Traceback" not in log.read_text()
     assert runs.run(words, log) == 0, log.read_text()
     runs.assert_same(tmp_path / "run", whole)

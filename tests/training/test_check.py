@@ -42,7 +42,8 @@ def line(setup: Setup, name: str) -> check.Line:
 @pytest.mark.few(6)
 @pytest.mark.parametrize(
     ("method", "words"),
-    [(method, ()) for method in tiny.PER_RESPONSE] + [("dpo", LORA), ("reward", (*LORA, "precision=bf16")), ("kto", ("precision=bf16",))],
+    [(method, ()) for method in tiny.PER_RESPONSE]
+    + [("dpo", LORA), ("reward", (*LORA, "precision=bf16")), ("kto", ("precision=bf16",))],
 )
 def test_all_lines_pass_on_a_sound_model_and_data(
     method: str, words: tuple[str, ...], tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
@@ -133,9 +134,16 @@ def test_numbers_that_are_not_finite_fail(tiny_llama: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "error", [torch.OutOfMemoryError("CUDA out of memory"), MemoryError("no"), RuntimeError("DefaultCPUAllocator: can't allocate memory")]
+    "error",
+    [
+        torch.OutOfMemoryError("CUDA out of memory"),
+        MemoryError("no"),
+        RuntimeError("DefaultCPUAllocator: can't allocate memory"),
+    ],
 )
-def test_memory_that_does_not_suffice_fails_with_the_size(error: Exception, tiny_llama: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_that_does_not_suffice_fails_with_the_size(
+    error: Exception, tiny_llama: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     setup = setup_of("sft", tiny_llama)
 
     def full(*given: Any) -> Any:
@@ -162,7 +170,11 @@ def test_a_failing_line_is_exit_code_2_and_stops_a_run(
 @pytest.mark.parametrize(
     ("method", "metric", "words"),
     [
-        ("dpo", "eval_rewards/accuracies", "best_metric: evaluation gives no metric 'eval_rewards/accuracies'. Did you mean accuracy?"),
+        (
+            "dpo",
+            "eval_rewards/accuracies",
+            "best_metric: evaluation gives no metric 'eval_rewards/accuracies'. Did you mean accuracy?",
+        ),
         ("reward", "acuracy", "Did you mean accuracy?"),
         ("sft", "accuracy", "It gives loss"),
     ],

@@ -93,9 +93,9 @@ def test_round_trip_of_every_dtype_shape_and_layout(tmp_path: Path) -> None:
     assert read.keys() == model.keys()
     for name, tensor in model.items():
         assert read[name].dtype == tensor.dtype and read[name].shape == tensor.shape
-        assert torch.equal(read[name].contiguous().view(-1).view(torch.uint8), tensor.detach().contiguous().view(-1).view(torch.uint8)), (
-            name
-        )
+        assert torch.equal(
+            read[name].contiguous().view(-1).view(torch.uint8), tensor.detach().contiguous().view(-1).view(torch.uint8)
+        ), name
     assert found.tensors("optimizer") == {}
 
 
@@ -120,7 +120,9 @@ def test_no_non_finite_number_enters_a_checkpoint(tmp_path: Path, bad: float, dt
     assert visible(tmp_path) == {"step-00000001"}
 
 
-@pytest.mark.parametrize("state", [{"a": float("nan")}, {"a": {1: 2}}, {"a": [{None: 1}]}, {"a": object()}, {"a": torch.ones(1)}])
+@pytest.mark.parametrize(
+    "state", [{"a": float("nan")}, {"a": {1: 2}}, {"a": [{None: 1}]}, {"a": object()}, {"a": torch.ones(1)}]
+)
 def test_state_that_json_would_change_is_refused(tmp_path: Path, state: dict) -> None:
     with pytest.raises((TypeError, ValueError)):
         save(tmp_path, 1, {}, state, keep=1)
@@ -272,7 +274,10 @@ def test_any_damage_to_the_newest_is_noticed_and_the_one_before_is_used(tmp_path
     path = step_path(tmp_path, 2) / name
     chance = random.Random(name)
     flips = [(offset, bit) for offset in range(len(whole)) for bit in range(8)]
-    damages = [bytes(whole[:o]) + bytes([whole[o] ^ (1 << b)]) + whole[o + 1 :] for o, b in chance.sample(flips, min(len(flips), 150))]
+    damages = [
+        bytes(whole[:o]) + bytes([whole[o] ^ (1 << b)]) + whole[o + 1 :]
+        for o, b in chance.sample(flips, min(len(flips), 150))
+    ]
     damages += [b"", whole[:-1], whole[: len(whole) // 2], whole + b"\0", bytes(len(whole)), None]
     for damage in damages:
         path.unlink(missing_ok=True)
@@ -375,7 +380,9 @@ def test_rotation_and_loading_agree_with_a_plain_model(
 # ---- the order that makes it survive a power cut
 
 
-def test_files_are_synced_before_the_rename_and_the_old_removed_after(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_are_synced_before_the_rename_and_the_old_removed_after(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     root = three_saved(tmp_path)
     events: list[tuple[str, str]] = []
     real_fsync, real_rename, real_rmtree = os.fsync, os.rename, shutil.rmtree
@@ -402,7 +409,9 @@ def test_files_are_synced_before_the_rename_and_the_old_removed_after(tmp_path: 
     for name in FILES[:-1]:
         assert at(("fsync", name)) < at(("fsync", "manifest.json"))
     assert at(("fsync", "manifest.json")) < at(("fsync", temporary)) < at(("rename", final)) < at(("fsync", root.name))
-    first_removal = next(index for index, (kind, name) in enumerate(events) if "step-00000001" in name or "step-00000002" in name)
+    first_removal = next(
+        index for index, (kind, name) in enumerate(events) if "step-00000001" in name or "step-00000002" in name
+    )
     assert at(("fsync", root.name)) < first_removal
 
 
@@ -413,7 +422,9 @@ class PowerCut:
     may not be there, so every combination of "all of it" and "none of it" is tried for the root's entries, those below, and bytes.
     """
 
-    def __init__(self, root: Path, rebuilt: Path, monkeypatch: pytest.MonkeyPatch, allowed: Callable[[Path], None]) -> None:
+    def __init__(
+        self, root: Path, rebuilt: Path, monkeypatch: pytest.MonkeyPatch, allowed: Callable[[Path], None]
+    ) -> None:
         self.root, self.rebuilt, self.allowed, self.states = root, rebuilt, allowed, 0
         self.entries: dict[int, dict[str, int]] = {}
         self.content: dict[int, bytes] = {}
@@ -450,7 +461,10 @@ class PowerCut:
             monkeypatch.setattr(durable.os, "fsync", real_fsync),
             monkeypatch.setattr(checkpoint.os, "rename", real_rename),
         )
-        self.resume = lambda: (monkeypatch.setattr(durable.os, "fsync", fsync), monkeypatch.setattr(checkpoint.os, "rename", rename))
+        self.resume = lambda: (
+            monkeypatch.setattr(durable.os, "fsync", fsync),
+            monkeypatch.setattr(checkpoint.os, "rename", rename),
+        )
         self.remove = real_rmtree
 
     def sync(self, path: Path) -> None:
@@ -470,7 +484,9 @@ class PowerCut:
             self.remove(self.rebuilt)
         self.resume()
 
-    def build(self, target: Path, inode: int, paths: dict[int, Path], synced: bool, synced_below: bool, synced_bytes: bool) -> None:
+    def build(
+        self, target: Path, inode: int, paths: dict[int, Path], synced: bool, synced_below: bool, synced_bytes: bool
+    ) -> None:
         live = {entry.name: entry.inode() for entry in os.scandir(paths[inode])}
         for name, child in (self.entries.get(inode, {}) if synced else live).items():
             if paths[child].is_dir():
@@ -498,7 +514,9 @@ class AtOnce:
 
 @pytest.mark.long
 @pytest.mark.parametrize("step", [4, 3])
-def test_after_a_power_cut_at_any_moment_a_whole_checkpoint_remains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
+def test_after_a_power_cut_at_any_moment_a_whole_checkpoint_remains(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+) -> None:
     root = three_saved(tmp_path / "checkpoints")
     found_steps: set[int] = set()
 

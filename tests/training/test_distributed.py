@@ -84,7 +84,9 @@ def test_torchrun_logs_and_ends_as_one_process(tiny_llama: Path, tmp_path: Path)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", [pytest.param(case, marks=() if case == "kto" else pytest.mark.slow) for case in CASES if case != "dpo"])
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=() if case == "kto" else pytest.mark.slow) for case in CASES if case != "dpo"]
+)
 def test_two_processes_log_and_end_as_one(case: str, tiny_llama: Path, tmp_path: Path) -> None:
     method, *words = CASES[case]
     both = run_world(runs._child, command(method, tiny_llama, tmp_path / "two", *words), str(tmp_path / "log"), "")
@@ -96,9 +98,9 @@ def test_two_processes_log_and_end_as_one(case: str, tiny_llama: Path, tmp_path:
 def test_two_processes_stop_together_and_go_on_together(tiny_llama: Path, tmp_path: Path) -> None:
     """Both get the signal, as from a scheduler; two processes save after the step, and one process may go on with their run."""
     words = command("sft", tiny_llama, tmp_path / "two", *CASES["sft"][1:])
-    assert run_world(runs._child, words, str(tmp_path / "log"), "", failpoints=dict.fromkeys(range(2), "step:term:3")) == [143, 143], (
-        tmp_path / "log"
-    ).read_text()
+    assert run_world(
+        runs._child, words, str(tmp_path / "log"), "", failpoints=dict.fromkeys(range(2), "step:term:3")
+    ) == [143, 143], (tmp_path / "log").read_text()
     assert read_manifest(tmp_path / "two").status == "interrupted"  # type: ignore[union-attr]
     assert run_world(runs._child, words, str(tmp_path / "log"), "") == [0, 0], (tmp_path / "log").read_text()
     assert "Resuming after step 3" in (tmp_path / "log").read_text()
@@ -159,7 +161,10 @@ def test_small_gradients_are_summed_in_one_message() -> None:
 def surveyed() -> None:
     """Every process finds what one alone finds, also where there is too little for all of them to look at."""
     world, alone = Processes.join("cpu"), Processes(torch.device("cpu"))
-    tokenized = [METHODS["kto"].loss.select_responses(tiny.record(3 + i, (4, 2 + i), seed=i), METHODS["kto"].options()) for i in range(5)]
+    tokenized = [
+        METHODS["kto"].loss.select_responses(tiny.record(3 + i, (4, 2 + i), seed=i), METHODS["kto"].options())
+        for i in range(5)
+    ]
     for step in (tokenized, tokenized[:2], tokenized[:1]):
         found = [survey_of(one, budget).survey(step) for one, budget in ((world, 16), (world, 4096), (alone, 4096))]
         everyone: list[Any] = [None, None]
@@ -171,7 +176,9 @@ def surveyed() -> None:
     found = []
     for one, budget in ((world, 16), (alone, 4096)):
         torch.manual_seed(0)
-        found.append(Learner(row.loss, row.options(confidence=0.5), RewardModel(tiny.model()), one, budget).survey(labelled, 0.5))
+        found.append(
+            Learner(row.loss, row.options(confidence=0.5), RewardModel(tiny.model()), one, budget).survey(labelled, 0.5)
+        )
     assert found[0] == pytest.approx(found[1], rel=1e-5) and math.isfinite(found[0])
     world.leave()
 

@@ -37,7 +37,10 @@ SHAPES = ((9, (5, 8)), (4, (7, 3, 11)), (30, (2, 6)), (1, (12, 1)), (6, (4, 4)),
 
 def trees_of(method: str) -> list[TokenizedRecord]:
     """Ragged records, kept as the method keeps them."""
-    kept = [METHODS[method].loss.select_responses(tiny.record(p, r, seed=i), METHODS[method].options()) for i, (p, r) in enumerate(SHAPES)]
+    kept = [
+        METHODS[method].loss.select_responses(tiny.record(p, r, seed=i), METHODS[method].options())
+        for i, (p, r) in enumerate(SHAPES)
+    ]
     assert all(isinstance(record, TokenizedRecord) for record in kept)
     return kept  # type: ignore[return-value]
 
@@ -87,7 +90,9 @@ def assert_same_step(ours: tuple[Step, dict[str, Tensor]], theirs: tuple[Step, d
     assert ours[1].keys() == theirs[1].keys() and len(ours[1]) > 10
     for name, gradient in theirs[1].items():
         scale = max(1.0, float(gradient.abs().max()))
-        torch.testing.assert_close(ours[1][name], gradient, atol=2e-5 * scale, rtol=1e-4, msg=lambda m, n=name: f"{n}: {m}")
+        torch.testing.assert_close(
+            ours[1][name], gradient, atol=2e-5 * scale, rtol=1e-4, msg=lambda m, n=name: f"{n}: {m}"
+        )
 
 
 OPTIONS = {"reward": {"centering": 0.01}}
@@ -119,12 +124,17 @@ def test_an_evaluation_knows_what_each_record_adds_to_the_loss(method: str) -> N
 @pytest.mark.parametrize("method", ["reward", "reward_outcome"])
 def test_a_student_s_own_labels_do_not_depend_on_the_cut_into_micro_batches(method: str) -> None:
     """Half-way through the run, with labels of a weaker model; the loss of the outcomes also from its definition."""
-    tokenized = [dataclasses.replace(record, labels=np.linspace(0.2, 0.9, len(record.responses))) for record in trees_of("reward")]
+    tokenized = [
+        dataclasses.replace(record, labels=np.linspace(0.2, 0.9, len(record.responses)))
+        for record in trees_of("reward")
+    ]
     tokenized = [METHODS[method].loss.select_responses(record, METHODS[method].options()) for record in tokenized]  # type: ignore[misc]
     learners = [learner_of(method, budget=budget, confidence=0.5) for budget in (4096, 60, 1)]
     if method == "reward_outcome":
         scores = torch.cat([learners[0].model.token_scores(collate([record])).detach() for record in tokenized])  # type: ignore[union-attr]
-        given = torch.tensor(np.concatenate([one for record in tokenized for one in record.token_values["right"]])).float()
+        given = torch.tensor(
+            np.concatenate([one for record in tokenized for one in record.token_values["right"]])
+        ).float()
         own = torch.zeros_like(given).index_fill(0, scores.topk(round(float(given.sum()))).indices, 1.0)
         expected = torch.nn.functional.binary_cross_entropy_with_logits(scores, (given + own) / 2).item()
     steps = [learner.step(tokenized, 5) for learner in learners]
@@ -133,7 +143,9 @@ def test_a_student_s_own_labels_do_not_depend_on_the_cut_into_micro_batches(meth
         assert step.grad_norm == pytest.approx(steps[0].grad_norm, rel=1e-4)
 
 
-@pytest.mark.parametrize("method", ["sft", "reward", "dpo"])  # one of each kind; for the others their objective's own tests stand
+@pytest.mark.parametrize(
+    "method", ["sft", "reward", "dpo"]
+)  # one of each kind; for the others their objective's own tests stand
 def test_the_gradient_is_that_of_the_loss_written_out(method: str) -> None:
     """The whole step's loss from separate plain forwards of transformers, response by response, differentiated by torch."""
     tokenized = trees_of(method)
@@ -151,11 +163,18 @@ def test_the_gradient_is_that_of_the_loss_written_out(method: str) -> None:
             if head is not None:
                 values.append(plain.model(input_ids=ids).last_hidden_state[0, -1] @ head[0])
                 continue
-            each = [torch.log_softmax(m(input_ids=ids).logits[0, len(record.prompt) - 1 : -1], -1) for m in (plain, reference)]
+            each = [
+                torch.log_softmax(m(input_ids=ids).logits[0, len(record.prompt) - 1 : -1], -1)
+                for m in (plain, reference)
+            ]
             logp = [one.gather(1, torch.tensor(response)[:, None]).sum() for one in each]
             logps.append(logp[0])
             values.append(0.1 * (logp[0] - logp[1].detach()))
-        losses = [-torch.nn.functional.logsigmoid(values[i] - values[j]) for i in range(len(values)) for j in range(i + 1, len(values))]
+        losses = [
+            -torch.nn.functional.logsigmoid(values[i] - values[j])
+            for i in range(len(values))
+            for j in range(i + 1, len(values))
+        ]
         if losses:
             pairs.append(torch.stack(losses).mean())
     loss = torch.stack(pairs).mean() if pairs else -torch.stack(logps).sum() / sum(t.response_tokens for t in tokenized)
@@ -171,7 +190,9 @@ def test_the_gradient_is_that_of_the_loss_written_out(method: str) -> None:
 
 
 @pytest.mark.few(10)
-@pytest.mark.parametrize(("method", "lora"), [(name, False) for name in tiny.PER_RESPONSE] + [(name, True) for name in tiny.KINDS])
+@pytest.mark.parametrize(
+    ("method", "lora"), [(name, False) for name in tiny.PER_RESPONSE] + [(name, True) for name in tiny.KINDS]
+)
 def test_every_path_gives_the_same_loss_and_gradient(method: str, lora: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     from preftune.models import logprobs
 
@@ -189,11 +210,15 @@ def test_merged_base_weights_give_what_the_adapter_gives_after_training() -> Non
     before = {name: p.clone() for name, p in learner.model.named_parameters() if not p.requires_grad}
     for index in range(3):
         learner.step(trees_of("dpo"), index)
-    assert before and all(torch.equal(before[name], p) for name, p in learner.model.named_parameters() if not p.requires_grad)
+    assert before and all(
+        torch.equal(before[name], p) for name, p in learner.model.named_parameters() if not p.requires_grad
+    )
 
 
 @pytest.mark.few(8)
-@pytest.mark.parametrize(("method", "saving"), [(name, True) for name in tiny.PER_RESPONSE] + [("dpo", False), ("reward", False)])
+@pytest.mark.parametrize(
+    ("method", "saving"), [(name, True) for name in tiny.PER_RESPONSE] + [("dpo", False), ("reward", False)]
+)
 def test_every_adapter_tensor_gets_a_gradient(method: str, saving: bool) -> None:
     """The B of an adapter starts at 0, so its A has a gradient from the second step on."""
     learner = learner_of(method, lora=True, saving=saving)
@@ -207,14 +232,26 @@ def test_every_adapter_tensor_gets_a_gradient(method: str, saving: bool) -> None
 
 
 def test_the_learning_rate_is_its_closed_form(tiny_llama: Path, tmp_path: Path) -> None:
-    words = ("prompts_per_step=1", "epochs=1", "warmup=0.25", "min_lr_ratio=0.2", "lr=3e-4", "eval_fraction=0", "eval_every=null")
+    words = (
+        "prompts_per_step=1",
+        "epochs=1",
+        "warmup=0.25",
+        "min_lr_ratio=0.2",
+        "lr=3e-4",
+        "eval_fraction=0",
+        "eval_every=null",
+    )
     assert runs.train(command("sft", tiny_llama, tmp_path / "run", *words)) == 0
     found = [row["lr"] for row in runs.rows(tmp_path / "run") if row["kind"] == "train"]
     total = len(found)
     warm = math.ceil(total / 4)
     assert total >= 8
     for step, lr in enumerate(found):
-        share = (step + 1) / warm if step < warm else 0.2 + 0.8 * (1 + math.cos(math.pi * (step - warm) / (total - warm))) / 2
+        share = (
+            (step + 1) / warm
+            if step < warm
+            else 0.2 + 0.8 * (1 + math.cos(math.pi * (step - warm) / (total - warm))) / 2
+        )
         assert lr == pytest.approx(3e-4 * share, rel=1e-12)
 
 
@@ -242,7 +279,9 @@ def test_the_optimizer_is_adamw_at_the_logged_rate() -> None:
 
 def test_a_step_without_a_preferred_response_has_no_metric_of_one() -> None:
     """A split vote: neither response is the chosen one, and no number is missing."""
-    step = learner_of("dpo").step([dataclasses.replace(tiny.record(3, (4, 2)), preference=np.array([[0, 0.5], [0.5, 0]]))], 0)
+    step = learner_of("dpo").step(
+        [dataclasses.replace(tiny.record(3, (4, 2)), preference=np.array([[0, 0.5], [0.5, 0]]))], 0
+    )
     assert "logp_chosen" not in step.metrics and step.metrics["accuracy"] == 0.5
     assert all(math.isfinite(value) for value in step.metrics.values())
 
@@ -274,7 +313,14 @@ def first_loss(output: Path) -> float:
 @pytest.mark.few(2)
 @pytest.mark.parametrize(
     ("variant", "precision"),
-    [("full", "fp32"), ("full", "bf16"), ("LoRA", "fp32"), ("LoRA", "bf16"), ("checkpointing", "bf16"), ("LoRA, checkpointing", "fp32")],
+    [
+        ("full", "fp32"),
+        ("full", "bf16"),
+        ("LoRA", "fp32"),
+        ("LoRA", "bf16"),
+        ("checkpointing", "bf16"),
+        ("LoRA, checkpointing", "fp32"),
+    ],
 )
 def test_the_first_logged_loss_of_dpo_is_ln_2(variant: str, precision: str, tiny_llama: Path, tmp_path: Path) -> None:
     words = command("dpo", tiny_llama, tmp_path / "run", "max_steps=2", f"precision={precision}", *FIRST[variant])
@@ -287,7 +333,9 @@ def test_the_first_logged_loss_of_dpo_is_ln_2(variant: str, precision: str, tiny
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("lora", "precision", "tolerance"), [((), "fp32", 1e-6), (LORA, "bf16", 1e-3)], ids=["full", "LoRA"])
+@pytest.mark.parametrize(
+    ("lora", "precision", "tolerance"), [((), "fp32", 1e-6), (LORA, "bf16", 1e-3)], ids=["full", "LoRA"]
+)
 def test_a_cached_reference_is_a_fresh_one(
     lora: tuple[str, ...], precision: str, tolerance: float, tiny_llama: Path, tmp_path: Path
 ) -> None:
@@ -295,10 +343,14 @@ def test_a_cached_reference_is_a_fresh_one(
     for name, extra in (("fresh", ()), ("cached", ("cache_reference=true",))):
         assert runs.train(command("dpo", tiny_llama, tmp_path / name, *words, *extra)) == 0
     assert abs(first_loss(tmp_path / "cached") - math.log(2)) < tolerance
-    assert len(list((tmp_path / "cached" / "cache").glob("reference-*.safetensors"))) == 2  # training and held-out records
+    assert (
+        len(list((tmp_path / "cached" / "cache").glob("reference-*.safetensors"))) == 2
+    )  # training and held-out records
     for ours, theirs in zip(runs.rows(tmp_path / "cached"), runs.rows(tmp_path / "fresh"), strict=True):
         assert ours["loss"] == pytest.approx(theirs["loss"], abs=5 * tolerance)
-    changed = command("dpo", tiny_llama, tmp_path / "other", *words, "cache_reference=true", f"reference={other_model(tmp_path)}")
+    changed = command(
+        "dpo", tiny_llama, tmp_path / "other", *words, "cache_reference=true", f"reference={other_model(tmp_path)}"
+    )
     assert runs.train(changed) == 0
     assert abs(first_loss(tmp_path / "other") - math.log(2)) > 1e-2  # a cache of another model would be seen
 
@@ -332,7 +384,9 @@ def test_the_weights_just_before_step_1_are_those_of_the_file(
 
     def watched(self: Learner, *args: Any) -> Step:
         if not seen:
-            seen.append({name.removeprefix("backbone.hf."): p.detach().clone() for name, p in self.model.named_parameters()})
+            seen.append(
+                {name.removeprefix("backbone.hf."): p.detach().clone() for name, p in self.model.named_parameters()}
+            )
         return step(self, *args)
 
     monkeypatch.setattr(Learner, "step", watched)
@@ -364,7 +418,10 @@ def test_max_length_is_obeyed(tiny_llama: Path, tmp_path: Path, monkeypatch: pyt
         return step(self, tokenized, *args)
 
     monkeypatch.setattr(Learner, "step", watched)
-    assert runs.train(command("sft", tiny_llama, tmp_path / "run", "max_length=96", "eval_fraction=0", "eval_every=null")) == 0
+    assert (
+        runs.train(command("sft", tiny_llama, tmp_path / "run", "max_length=96", "eval_fraction=0", "eval_every=null"))
+        == 0
+    )
     assert max(longest) == 96
 
 
@@ -378,7 +435,14 @@ def test_a_prompt_that_fills_the_window_is_dropped_and_counted(
     long = {"prompt": "q" * 400, "chosen": "yes", "rejected": "no"}
     rows = [long if i in (2, 5) else {"prompt": f"question {i}?", "chosen": "yes", "rejected": "no"} for i in range(8)]
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    words = ("eval_fraction=0", "eval_every=null", "data.limit=100", f"data.path={data}", "epochs=1", "prompts_per_step=1")
+    words = (
+        "eval_fraction=0",
+        "eval_every=null",
+        "data.limit=100",
+        f"data.path={data}",
+        "epochs=1",
+        "prompts_per_step=1",
+    )
     assert runs.train(command("dpo", tiny_llama, tmp_path / "run", *words)) == 0
     text = capfd.readouterr().err
     assert "8 records" in text and "6 kept" in text and "2 dropped, prompt_too_long" in text
@@ -400,7 +464,9 @@ def test_end_of_turn_carries_loss_though_it_is_the_pad_token(tiny_llama: Path) -
     assert batch.targets[-1] == tokenizer.turn_end and (batch.targets == tokenizer.turn_end).sum() == 1
     learner = learner_of("sft")
     logp = learner.model(batch)
-    assert learner.loss(batch)[0].item() == pytest.approx(-logp.mean().item(), rel=1e-5)  # the last token counted like every other
+    assert learner.loss(batch)[0].item() == pytest.approx(
+        -logp.mean().item(), rel=1e-5
+    )  # the last token counted like every other
 
 
 # ---- numbers that are not finite
@@ -484,7 +550,9 @@ def test_too_many_bad_steps_stop_the_run_with_exit_code_3(
         runs.train(words)
 
 
-def test_an_evaluation_that_is_not_finite_never_becomes_the_best(tiny_llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_evaluation_that_is_not_finite_never_becomes_the_best(
+    tiny_llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     found = iter([float("nan"), 3.0, float("inf"), 2.5, 2.75])
     evaluate = Learner.evaluate
 

@@ -37,7 +37,9 @@ def test_two_epochs_after_one_are_two_epochs_at_once(tmp_path: Path, capsys: pyt
         train(command("dpo", model, grown, *STEADY, "epochs=1"))
 
 
-def test_another_schedule_is_told_and_without_a_checkpoint_nothing_begins_anew(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_another_schedule_is_told_and_without_a_checkpoint_nothing_begins_anew(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     model, output = tiny.save(tmp_path / "model"), tmp_path / "run"
     train(command("sft", model, output, "max_steps=1"))
     train(command("sft", model, output, "max_steps=2"))

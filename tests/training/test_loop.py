@@ -60,7 +60,15 @@ class Counting:
 
 def config(output: Path, **more: Any) -> RunConfig:
     sft = METHODS["sft"]
-    settings = {"model": "m", "data": "d", "output": str(output), "device": "cpu", "eval_fraction": 0.5, "eval_every": 1, **more}
+    settings = {
+        "model": "m",
+        "data": "d",
+        "output": str(output),
+        "device": "cpu",
+        "eval_fraction": 0.5,
+        "eval_every": 1,
+        **more,
+    }
     return run_config(sft.options, sft.defaults).model_validate(settings)
 
 
@@ -93,7 +101,9 @@ STOPPING = {"metric": "score", "patience": 2, "mode": "max"}
         ([5, 5, 5, 9], 2, 0),
     ],
 )
-def test_early_stopping_counts_from_the_last_gain(values: list[float | None], steps: int, best: int, tmp_path: Path) -> None:
+def test_early_stopping_counts_from_the_last_gain(
+    values: list[float | None], steps: int, best: int, tmp_path: Path
+) -> None:
     """The first value is of the starting model, after 0 steps."""
     loop, source = run(tmp_path, values, early_stopping=STOPPING)
     assert (loop.done, loop.progress.best_step) == (steps, best)
@@ -108,7 +118,9 @@ def test_a_gain_must_be_larger_than_min_delta(tmp_path: Path) -> None:
 
 
 def test_best_metric_keeps_a_checkpoint_and_stops_nothing(tmp_path: Path) -> None:
-    loop, source = run(tmp_path, [1, 3, *[2] * 8], best_metric="score", best_mode="max", keep_checkpoints=1, save_every=None)
+    loop, source = run(
+        tmp_path, [1, 3, *[2] * 8], best_metric="score", best_mode="max", keep_checkpoints=1, save_every=None
+    )
     assert (loop.done, source.final) == (9, 9.0)
     assert sorted(path.name for path in (tmp_path / "checkpoints").iterdir()) == ["step-00000001", "step-00000009"]
 
@@ -139,7 +151,10 @@ def test_an_error_in_a_step_saves_what_was_done_before(tmp_path: Path) -> None:
             yield from ((number, step) for number, step in super().steps(done) if number < 4)
             raise Interrupted(UserError("the judge is gone"))
 
-    with pytest.raises(UserError, match="the judge is gone"), Job(config(tmp_path, save_every=None), Console(quiet=True)) as job:
+    with (
+        pytest.raises(UserError, match="the judge is gone"),
+        Job(config(tmp_path, save_every=None), Console(quiet=True)) as job,
+    ):
         source = Failing(learner(), [])
         Loop(job, source.learner, source).run()
     assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["step-00000003"]
@@ -161,5 +176,7 @@ def test_restart_begins_anew_and_keeps_the_old_run(tmp_path: Path, capsys: pytes
     assert (tmp_path / "run.old-1" / "checkpoints").is_dir()
     assert {path.name for path in output.iterdir()} == {".lock", "data.jsonl", "run.json"}
     with Job(config(output, seed=1), Console(quiet=True)) as job:
-        assert job.begin("sft", {f"a.jsonl, {output / 'data.jsonl'}": "x"}, ""), "without `restart` the new run continues"
+        assert job.begin("sft", {f"a.jsonl, {output / 'data.jsonl'}": "x"}, ""), (
+            "without `restart` the new run continues"
+        )
     assert not (tmp_path / "run.old-2").exists()

@@ -38,8 +38,18 @@ LACKING: dict[str, tuple[str, list[dict[str, Any]], list[str], tuple[str, ...]]]
         ["method.attributes=[helpfull]"],
         ("`helpfull`", "Did you mean helpful?"),
     ),
-    "no such attribute": ("reward", [own({"a": 1.0}, {"a": 2.0})], ["method.attributes=[a, honest]"], ("`honest`", "Scored attributes: a")),
-    "nobody named": ("reward_pointwise", [own(1.0)], ["method.annotators=zscore"], ("annotator", "method.annotators to none")),
+    "no such attribute": (
+        "reward",
+        [own({"a": 1.0}, {"a": 2.0})],
+        ["method.attributes=[a, honest]"],
+        ("`honest`", "Scored attributes: a"),
+    ),
+    "nobody named": (
+        "reward_pointwise",
+        [own(1.0)],
+        ["method.annotators=zscore"],
+        ("annotator", "method.annotators to none"),
+    ),
     "nothing in common": (
         "reward_pointwise",
         [own(1.0, annotator="A"), own(1.0, prompt="ho", annotator="B")],
@@ -51,10 +61,14 @@ LACKING: dict[str, tuple[str, list[dict[str, Any]], list[str], tuple[str, ...]]]
 
 
 @pytest.mark.parametrize("name", LACKING)
-def test_one_clear_line_before_a_model_is_looked_for(name: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_one_clear_line_before_a_model_is_looked_for(
+    name: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     method, rows, words, expected = LACKING[name]
     data = pairs(tmp_path / "d.jsonl", *rows)
-    sound = command(method, Path("owner/none"), tmp_path / "run", "eval_fraction=0", "eval_every=null", f"data.path={data}")
+    sound = command(
+        method, Path("owner/none"), tmp_path / "run", "eval_fraction=0", "eval_every=null", f"data.path={data}"
+    )
     assert run(["train", *sound, *words]) == 2
     captured = capfd.readouterr()
     line = one_line(captured.err)
@@ -70,7 +84,9 @@ def test_one_clear_line_before_a_model_is_looked_for(name: str, tmp_path: Path, 
         ("method.weights={a: 1.0}", "method.weights"),
     ],
 )
-def test_an_option_without_effect_is_named_with_its_word(word: str, key: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_an_option_without_effect_is_named_with_its_word(
+    word: str, key: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     method = "reward_pointwise" if "shrinkage" in word else "reward"
     assert run(["train", *command(method, tmp_path, tmp_path / "run"), word]) == 2
     line = one_line(capfd.readouterr().err)
@@ -95,7 +111,9 @@ def test_annotators_are_measured_on_training_records_alone(tiny_llama: Path, tmp
     words = ["eval_fraction=0", f"data.path={files[0]}", f"eval_data={files[1]}", "method.annotators=additive"]
     _, config = resolve(command("reward_pointwise", tiny_llama, tmp_path / "run", *words))
     ready = setup.set_up(METHODS["reward_pointwise"], config, Processes.join("cpu"))
-    found = [record.target_ratings[:, 0].tolist() for side in (ready.train, ready.held_out) for record in side.tokenized]
+    found = [
+        record.target_ratings[:, 0].tolist() for side in (ready.train, ready.held_out) for record in side.tokenized
+    ]
     assert found[0] == pytest.approx([0.75, 0.55]) and found[1] == pytest.approx([0.75, 0.55])
     assert found[2] == pytest.approx([9.15, 5.15])
 
@@ -103,14 +121,20 @@ def test_annotators_are_measured_on_training_records_alone(tiny_llama: Path, tmp
 @pytest.mark.parametrize(
     ("method", "words"),
     [
-        ("reward", ["method.margin=given", "method.margin_scale=0.5", "method.label_smoothing=0.1", "method.imitation=0.5"]),
+        (
+            "reward",
+            ["method.margin=given", "method.margin_scale=0.5", "method.label_smoothing=0.1", "method.imitation=0.5"],
+        ),
         ("reward_pointwise", ["method.annotators=zscore", "method.imitation=0.5"]),
         ("reward_listwise", ["method.mean_over_stages=true", "method.imitation=0.5"]),
     ],
 )
 def test_a_run_with_everything_on(method: str, words: list[str], tiny_llama: Path, tmp_path: Path) -> None:
     said = [{"first": 0, "second": 1, "outcome": 1.0, "strength": 2.0}]
-    rows = [own(3.0, 2.0, 0.5, prompt=f"question {i}", annotator="AB"[i % 2], **({"comparisons": said} if i % 3 else {})) for i in range(8)]
+    rows = [
+        own(3.0, 2.0, 0.5, prompt=f"question {i}", annotator="AB"[i % 2], **({"comparisons": said} if i % 3 else {}))
+        for i in range(8)
+    ]
     data = pairs(tmp_path / "d.jsonl", *rows)
     words = ["eval_fraction=0", "eval_every=null", "epochs=1", f"data.path={data}", *words]
     assert runs.train(command(method, tiny_llama, tmp_path / "run", *words)) == 0
@@ -119,7 +143,9 @@ def test_a_run_with_everything_on(method: str, words: list[str], tiny_llama: Pat
     assert trained and all({"loss", "nll", "accuracy"} <= set(line) for line in trained)
 
 
-def test_rated_responses_in_rows_of_their_own_are_compared_where_a_method_needs_pairs(tiny_llama: Path, tmp_path: Path) -> None:
+def test_rated_responses_in_rows_of_their_own_are_compared_where_a_method_needs_pairs(
+    tiny_llama: Path, tmp_path: Path
+) -> None:
     table = tmp_path / "ratings.csv"
     table.write_text("prompt,response,rating\np,good,5\nq,bad,1\np,bad,2\nq,good,4\n", encoding="utf-8")
     words = ("eval_fraction=0", "eval_every=null", f"data.path={table}")

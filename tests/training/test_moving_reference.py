@@ -42,7 +42,9 @@ def learner_of(every: int, mix: float, *, lora: bool = False, saving: bool = Fal
         Adapter(inner, rank=4, alpha=8, dropout=0.0, targets="all-linear")
     if saving:
         inner.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": False})
-    learner = Learner(row.loss, row.options(beta=BETA), LanguageModel(inner), Processes(torch.device("cpu")), 24, clip_norm=1e9)
+    learner = Learner(
+        row.loss, row.options(beta=BETA), LanguageModel(inner), Processes(torch.device("cpu")), 24, clip_norm=1e9
+    )
     learner.reference = MovingReference(learner.model, learner.parameters, every, mix)
     learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8)
     learner.schedule = Schedule(LR, 10, warmup=0.0, shape="constant")
@@ -178,7 +180,10 @@ def test_a_run_starts_at_ln_2_and_keeps_the_reference_beside_the_model(
     assert runs.train(command("dpo", tiny_llama, tmp_path / "run", *SYNC, *lora, f"precision={precision}")) == 0
     rows = runs.rows(tmp_path / "run")
     assert rows[0]["loss"] == pytest.approx(math.log(2), abs=1e-6)
-    found = [{g: load_file(tmp_path / f"run/checkpoints/step-0000000{n}/{g}.safetensors") for g in ("model", "reference")} for n in (2, 4)]
+    found = [
+        {g: load_file(tmp_path / f"run/checkpoints/step-0000000{n}/{g}.safetensors") for g in ("model", "reference")}
+        for n in (2, 4)
+    ]
     for name, policy in found[1]["model"].items():
         expected = 0.5 * policy + 0.5 * found[0]["reference"][name]
         torch.testing.assert_close(found[1]["reference"][name], expected, atol=1e-7, rtol=1e-6)
@@ -191,7 +196,11 @@ def test_a_run_starts_at_ln_2_and_keeps_the_reference_beside_the_model(
         ("dpo", ("reference=smollm2",), "`reference` and `reference_sync` exclude each other"),
         ("sft", (), "`reference_sync` has no effect"),
         ("reward", (), "`reference_sync` has no effect"),
-        ("dpo", ("reference_sync.every=4",), "reference_sync.every: the reference would never move: the run has 4 steps"),
+        (
+            "dpo",
+            ("reference_sync.every=4",),
+            "reference_sync.every: the reference would never move: the run has 4 steps",
+        ),
         ("dpo", ("reference_sync.mix=0",), "`reference_sync.mix` must be above 0, not 0"),
         ("dpo", ("sync_ref_model=true",), "Did you mean `reference_sync`"),
         ("dpo", ("ref_model_update_steps=64",), "Did you mean `reference_sync.every`"),

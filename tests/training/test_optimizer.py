@@ -71,7 +71,10 @@ def test_a_state_in_8_bits_takes_a_quarter_of_the_memory_and_learns_nearly_the_s
     optimizers = [make_optimizer(plain, **SETTINGS), make_optimizer(small, packed=True, **SETTINGS)]
     for parameters, optimizer in zip((plain, small), optimizers, strict=True):
         train(parameters, optimizer, range(10))
-    size = [sum(x.nbytes for name, x in state_tensors(o, p).items() if "matrix" in name) for o, p in zip(optimizers, (plain, small))]
+    size = [
+        sum(x.nbytes for name, x in state_tensors(o, p).items() if "matrix" in name)
+        for o, p in zip(optimizers, (plain, small))
+    ]
     assert size[1] < 0.27 * size[0]
     for name in start:
         moved, other = (parameters[name] - start[name] for parameters in (plain, small))
@@ -111,7 +114,8 @@ def test_it_is_the_formula_written_out() -> None:
             weights["w"].fill_(value)
         average.follow(0, 1)
     assert torch.allclose(
-        average.tensors["w"], torch.tensor([0.75 * (0.75 * 1 + 0.25 * 5) + 0.25 * 9, 0.75 * (0.75 * 2 + 0.25 * 5) + 0.25 * 9])
+        average.tensors["w"],
+        torch.tensor([0.75 * (0.75 * 1 + 0.25 * 5) + 0.25 * 9, 0.75 * (0.75 * 2 + 0.25 * 5) + 0.25 * 9]),
     )
     average.install()
     assert torch.equal(weights["w"], average.tensors["w"]) and weights["w"].requires_grad

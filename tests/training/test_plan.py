@@ -41,7 +41,9 @@ RECORDS = [tiny.record(60, (50, 70), seed=1), tiny.record(40, (80,), seed=2)]
 
 @pytest.mark.long
 @pytest.mark.parametrize("words", [(), (*LORA, "gradient_checkpointing=true", "precision=bf16")])
-def test_activations_are_those_of_real_tensors(words: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_activations_are_those_of_real_tensors(
+    words: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Eight real layers beside what two and four without data say of eight."""
     folder = tiny.save(tmp_path / "model", num_hidden_layers=8, hidden_size=64, intermediate_size=192)
     _, config = resolve(command("sft", folder, tmp_path / "run", *words))
@@ -50,10 +52,14 @@ def test_activations_are_those_of_real_tensors(words: tuple[str, ...], tmp_path:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", tiny_images.FAMILIES)
-def test_a_model_that_reads_images_is_planned_with_them(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_model_that_reads_images_is_planned_with_them(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = tiny_images.save(tmp_path / "model", kind)
     image = tiny_images.picture(tmp_path / "red.png", "red")
-    example = Example((Message("user", "Hi<image>!", {"images": [image]}),), (Response("A long answer"), Response("No")))
+    example = Example(
+        (Message("user", "Hi<image>!", {"images": [image]}),), (Response("A long answer"), Response("No"))
+    )
     _, config = resolve(command("sft", folder, tmp_path / "run"))
     (record,) = load.load_tokenizer(locate(str(folder))).tokenize([example], None).tokenized
     assert record.images is not None
@@ -67,12 +73,16 @@ def same_as_real_tensors(config: RunConfig, records: list[TokenizedRecord], monk
     monkeypatch.setattr("preftune.models.cpu.layers.wanted", lambda: False)
     compute, folder = torch.bfloat16 if config.precision == "bf16" else torch.float32, config.model
     found = estimate(config, records, compute, on_cpu=True)
-    model = open_policy(str(folder), compute=compute, lora=config.lora, recompute_activations=config.gradient_checkpointing).train()
+    model = open_policy(
+        str(folder), compute=compute, lora=config.lora, recompute_activations=config.gradient_checkpointing
+    ).train()
     model.backbone.proven = True  # else the first batch is read more than once
     parameters = list(model.parameters())
     for parameter in parameters:
         parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
-    monkeypatch.setattr(COMPILED, "stand_ins", {"attention": memory._attention})  # as much as FlexAttention keeps on a GPU
+    monkeypatch.setattr(
+        COMPILED, "stand_ins", {"attention": memory._attention}
+    )  # as much as FlexAttention keeps on a GPU
     with Ledger() as ledger:
         model(collate(records).predicting).sum().backward()
     assert found.parts["activations"] == pytest.approx(max(ledger.peaks.values()), rel=0.1)
@@ -118,7 +128,9 @@ def test_a_step_takes_what_is_planned(words: tuple[str, ...], tmp_path: Path, mo
     _, config = resolve(command(words[0], folder, tmp_path / "run", *words[1:]))
     planned = estimate(config, RECORDS, torch.float32, on_cpu=True)
     model = open_model(method.loss, config, locate(str(folder)), torch.float32, world.device)
-    learner = Learner(method.loss, config.method, model, world, sum(record.tokens for record in RECORDS), schedule=Schedule(1e-3, 10))
+    learner = Learner(
+        method.loss, config.method, model, world, sum(record.tokens for record in RECORDS), schedule=Schedule(1e-3, 10)
+    )
     weights = sum(p.nbytes for p in model.parameters())
     if method.reference(config.method):
         learner.reference = make_reference(config, model, learner.parameters, world)  # type: ignore[arg-type]
@@ -141,7 +153,9 @@ def test_ppo_has_a_critic_of_its_own(tmp_path: Path) -> None:
     assert planned == pytest.approx(taken, rel=0.1)
     alone = ("method.critic=shared", "method.kl=0", "watch_reference=false")
     with small.opened(place, tmp_path / "shared", "ppo", *alone) as run:
-        assert not {"critic", "reference model"} & estimate(run.config, RECORDS, torch.float32, on_cpu=True).parts.keys()
+        assert (
+            not {"critic", "reference model"} & estimate(run.config, RECORDS, torch.float32, on_cpu=True).parts.keys()
+        )
         assert run.learner.actor.critic is run.learner.reference is None
 
 
@@ -159,7 +173,13 @@ def large(tmp_path: Path) -> Any:
     """A config of DPO on a model with 0.4 billion parameters, of which only the config exists."""
     from transformers import AutoConfig
 
-    sizes = {"hidden_size": 2048, "intermediate_size": 8192, "num_hidden_layers": 4, "num_attention_heads": 16, "vocab_size": 32000}
+    sizes = {
+        "hidden_size": 2048,
+        "intermediate_size": 8192,
+        "num_hidden_layers": 4,
+        "num_attention_heads": 16,
+        "vocab_size": 32000,
+    }
     AutoConfig.for_model("llama", **sizes).save_pretrained(tmp_path / "model")
     words = ["tokens_per_microbatch=1024", "max_length=256"]
     return resolve(["dpo", f"model={tmp_path / 'model'}", "data=none", f"output={tmp_path / 'run'}", *words])[1]
@@ -186,11 +206,19 @@ def test_eight_gpus_hold_a_part_each(large: Any) -> None:
 
 @pytest.mark.long
 def test_several_gpus_share_a_long_text_that_one_has_no_room_for(large: Any) -> None:
-    long = {"max_length": 8192, "tokens_per_microbatch": 8192, "gradient_checkpointing": True, "cache_reference": True, "shard": "full"}
+    long = {
+        "max_length": 8192,
+        "tokens_per_microbatch": 8192,
+        "gradient_checkpointing": True,
+        "cache_reference": True,
+        "shard": "full",
+    }
     config, machine = large.model_copy(update=long), described(4, 24, None)
     planned = lambda n: module.expected(config.model_copy(update={"sequence_parallel": n}), machine, typical(config))
     alone, shared = planned(1), planned(4)
-    assert shared.parts["activations"] < 0.4 * alone.parts["activations"] and shared.operations == pytest.approx(alone.operations, rel=0.05)
+    assert shared.parts["activations"] < 0.4 * alone.parts["activations"] and shared.operations == pytest.approx(
+        alone.operations, rel=0.05
+    )
     found = nearest(config, machine, typical(config), 1.01 * shared.total)
     assert found is not None and found[0] == {"sequence_parallel": "4"}
 
@@ -200,10 +228,15 @@ def test_an_adapter_is_copied_where_a_copy_fits(large: Any) -> None:
     """More than half of the memory, but to gather the frozen weights for each micro-batch would take longer than the work."""
     config = large.model_copy(update={"lora": LoraConfig.model_validate({}), "tokens_per_microbatch": large.max_length})
     alone = module.expected(config, described(1, 24, None), typical(config))
-    fits, short = (module.expected(config, described(8, 1 + alone.total / GIB / share, None), typical(config)) for share in (0.8, 0.9))
+    fits, short = (
+        module.expected(config, described(8, 1 + alone.total / GIB / share, None), typical(config))
+        for share in (0.8, 0.9)
+    )
     assert fits.parts == alone.parts and "gathered layers" in short.parts
     assert memory.adapter_fits(config, torch.bfloat16, torch.device("cpu"))
-    assert not memory.adapter_fits(large, torch.bfloat16, torch.device("cpu")), "without an adapter all weights are divided"
+    assert not memory.adapter_fits(large, torch.bfloat16, torch.device("cpu")), (
+        "without an adapter all weights are divided"
+    )
 
 
 @pytest.mark.long
@@ -251,7 +284,9 @@ def test_the_last_completed_step_is_saved_and_the_run_goes_on_from_it(
 
     with monkeypatch.context() as patched:
         patched.setattr(LanguageModel, "forward", with_little_memory)
-        with pytest.raises(UserError, match=r"step \d+, which is saved. Run the same command again with gradient_checkpointing=true"):
+        with pytest.raises(
+            UserError, match=r"step \d+, which is saved. Run the same command again with gradient_checkpointing=true"
+        ):
             runs.train(words("run"))
     assert list((tmp_path / "run" / "checkpoints").glob("step-*"))
     assert runs.train(words("run")) == 0
@@ -262,4 +297,6 @@ def test_other_errors_are_no_lack_of_memory() -> None:
     with pytest.raises(RuntimeError) as raised:
         exhaust()
     assert out_of_memory(raised.value) and out_of_memory(MemoryError())
-    assert not out_of_memory(RuntimeError("mat1 and mat2 shapes cannot be multiplied")) and not out_of_memory(ValueError("out of memory"))
+    assert not out_of_memory(RuntimeError("mat1 and mat2 shapes cannot be multiplied")) and not out_of_memory(
+        ValueError("out of memory")
+    )

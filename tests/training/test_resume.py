@@ -30,7 +30,12 @@ CASES = {
     "reward, best kept": ("reward", "best_metric=accuracy", "best_mode=max", "keep_checkpoints=1"),
     "reward, only the head": ("reward", "method.freeze=true"),
     "dpo, cached reference, early stopping": ("dpo", "cache_reference=true", *STOPPING, "eval_every=1", "lr=0.1"),
-    "dpo, LoRA, checkpointing, moving reference": ("dpo", *LORA, "gradient_checkpointing=true", "reference_sync.every=2"),
+    "dpo, LoRA, checkpointing, moving reference": (
+        "dpo",
+        *LORA,
+        "gradient_checkpointing=true",
+        "reference_sync.every=2",
+    ),
 }
 """`python -m tests.training.soak` kills more kinds of runs, and more often."""
 
@@ -78,11 +83,15 @@ def killed_everywhere(folder: Path, model: Path, case: tuple[str, ...], seed: in
 def chain_of(tiny_llama: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Chain]:
     """The chain of a case, made when a test first asks for it."""
     root = tmp_path_factory.mktemp("chains")
-    return cache(lambda name: killed_everywhere(root / str(seed := [*CASES].index(name)), tiny_llama, CASES[name], seed))
+    return cache(
+        lambda name: killed_everywhere(root / str(seed := [*CASES].index(name)), tiny_llama, CASES[name], seed)
+    )
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", [*(pytest.param(name, marks=pytest.mark.slow) for name in [*CASES][:-1]), [*CASES][-1]])
+@pytest.mark.parametrize(
+    "case", [*(pytest.param(name, marks=pytest.mark.slow) for name in [*CASES][:-1]), [*CASES][-1]]
+)
 def test_killed_anywhere_and_resumed_every_byte_is_the_same(case: str, chain_of: Callable[[str], Chain]) -> None:
     chain = chain_of(case)
     assert len(chain.kills) >= 4
@@ -126,7 +135,9 @@ def test_killed_at_every_step_and_in_the_middle_of_every_step(tiny_llama: Path, 
         assert runs.run(resumed, log, failpoint="checkpoint.after_rename:kill") == KILLED
     assert runs.run(resumed, log) == 0
     assert log.read_text().count("Resuming after step") == 2 * (steps - 1) + 1
-    runs.assert_same(tmp_path / "run", tmp_path / "whole", last_only=True)  # killed before every rotation, older ones are left
+    runs.assert_same(
+        tmp_path / "run", tmp_path / "whole", last_only=True
+    )  # killed before every rotation, older ones are left
 
 
 # ---- signals
@@ -166,13 +177,20 @@ def test_a_signal_saves_and_the_run_goes_on_as_if_nothing_had_been(
     assert runs.run(words, log) == 0, log.read_text()
     runs.assert_same(tmp_path / "run", whole, last_only=True)
     done = read_manifest(tmp_path / "run")
-    assert done and [s.status for s in done.sessions] == (["finished"] if where == "load" else ["interrupted", "finished"])
+    assert done and [s.status for s in done.sessions] == (
+        ["finished"] if where == "load" else ["interrupted", "finished"]
+    )
 
 
 @pytest.mark.long
 def test_signals_again_and_again_inside_one_evaluation(tiny_llama: Path, whole: Path, tmp_path: Path) -> None:
     words, log = command("sft", tiny_llama, tmp_path / "run", *DROPOUT), tmp_path / "log"
-    for point in ("evaluation.microbatch:term:3", "evaluation.microbatch:int:1", "metrics.written:kill:1", "evaluation.microbatch:term:2"):
+    for point in (
+        "evaluation.microbatch:term:3",
+        "evaluation.microbatch:int:1",
+        "metrics.written:kill:1",
+        "evaluation.microbatch:term:2",
+    ):
         assert runs.run(words, log, failpoint=point) in (130, 143, KILLED), log.read_text()
     assert runs.run(words, log) == 0
     runs.assert_same(tmp_path / "run", whole, last_only=True)
@@ -189,7 +207,9 @@ def test_a_signal_during_the_final_save_lets_it_end(tiny_llama: Path, whole: Pat
 
 
 @pytest.mark.long
-def test_a_flipped_byte_in_the_newest_checkpoint_is_noticed_and_the_one_before_used(tiny_llama: Path, whole: Path, tmp_path: Path) -> None:
+def test_a_flipped_byte_in_the_newest_checkpoint_is_noticed_and_the_one_before_used(
+    tiny_llama: Path, whole: Path, tmp_path: Path
+) -> None:
     words, log = command("sft", tiny_llama, tmp_path / "run", *DROPOUT), tmp_path / "log"
     assert runs.run(words, log, failpoint="step:kill:5") == KILLED
     newest = sorted((tmp_path / "run" / "checkpoints").glob("step-*"))[-1] / "optimizer.safetensors"
@@ -198,7 +218,10 @@ def test_a_flipped_byte_in_the_newest_checkpoint_is_noticed_and_the_one_before_u
     newest.write_bytes(content)
     assert runs.run(words, log) == 0
     text = log.read_text()
-    assert f"{newest.parent}: broken checkpoint: optimizer.safetensors was altered" in text and "the checkpoint before it is used" in text
+    assert (
+        f"{newest.parent}: broken checkpoint: optimizer.safetensors was altered" in text
+        and "the checkpoint before it is used" in text
+    )
     assert (newest.parent.parent / f"broken-{newest.parent.name}").is_dir()
     runs.assert_same(tmp_path / "run", whole)
 
@@ -216,7 +239,8 @@ def stopped(tiny_llama: Path, tmp_path: Path) -> list[str]:
 
 @pytest.mark.few(1)
 @pytest.mark.parametrize(
-    ("word", "named"), [("lr=2e-3", "config lr: 0.001 -> 0.002"), ("seed=7", "config seed: 0 -> 7"), ("lora.rank=4", "config lora.rank")]
+    ("word", "named"),
+    [("lr=2e-3", "config lr: 0.001 -> 0.002"), ("seed=7", "config seed: 0 -> 7"), ("lora.rank=4", "config lora.rank")],
 )
 def test_a_changed_config_is_refused_by_key(stopped: list[str], word: str, named: str, tmp_path: Path) -> None:
     before = runs.digests_of_tree(tmp_path / "run")
@@ -257,7 +281,9 @@ def test_a_changed_reference_is_refused(tiny_llama: Path, tmp_path: Path) -> Non
         runs.train(words)
 
 
-def test_a_finished_run_says_so_and_trains_nothing(tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_finished_run_says_so_and_trains_nothing(
+    tiny_llama: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     words = command("sft", tiny_llama, tmp_path / "run")
     assert runs.train(words) == 0
     before = runs.digests_of_tree(tmp_path / "run")
@@ -311,10 +337,14 @@ def test_a_second_process_on_the_same_output_is_refused_while_the_first_lives(ti
     assert runs.run(words, tmp_path / "second") == 0
 
 
-def test_a_failed_check_is_not_passed_over_by_trying_again(tiny_llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_check_is_not_passed_over_by_trying_again(
+    tiny_llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from preftune.training import check
 
-    monkeypatch.setattr(check, "_loss_carried", lambda tokenized: check.Line("every record carries loss", False, "planted"))
+    monkeypatch.setattr(
+        check, "_loss_carried", lambda tokenized: check.Line("every record carries loss", False, "planted")
+    )
     words = command("sft", tiny_llama, tmp_path / "run")
     for _ in range(2):
         with pytest.raises(UserError, match="check failed: every record carries loss: planted"):

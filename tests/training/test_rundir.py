@@ -49,7 +49,10 @@ def hold(path: Path, ready: Path) -> None:
 def test_a_second_process_is_refused_and_the_lock_dies_with_its_owner(tmp_path: Path) -> None:
     owner = start(hold, tmp_path / "run", tmp_path / "ready")
     wait((tmp_path / "ready").exists)
-    with pytest.raises(UserError, match=rf"in use by process {owner.pid} on {os.uname().nodename}"), RunDirectory(tmp_path / "run"):
+    with (
+        pytest.raises(UserError, match=rf"in use by process {owner.pid} on {os.uname().nodename}"),
+        RunDirectory(tmp_path / "run"),
+    ):
         pass
     owner.kill()
     owner.join()
@@ -95,7 +98,10 @@ def test_a_worker_that_outlives_the_owner_does_not_hold_the_lock(tmp_path: Path)
 
 def test_an_output_that_cannot_be_written_is_refused_at_once(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("not a directory")
-    with pytest.raises(UserError, match=r"file/run.*Not a directory.*choose another output"), RunDirectory(tmp_path / "file" / "run"):
+    with (
+        pytest.raises(UserError, match=r"file/run.*Not a directory.*choose another output"),
+        RunDirectory(tmp_path / "file" / "run"),
+    ):
         pass
     with pytest.raises(UserError, match="file"), RunDirectory(tmp_path / "file"):
         pass
@@ -188,7 +194,9 @@ def test_killed_while_writing_it_the_manifest_is_the_old_or_the_new(tmp_path: Pa
     assert found and found.status == status
 
 
-def test_a_file_is_replaced_in_the_order_that_survives_a_power_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_is_replaced_in_the_order_that_survives_a_power_cut(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path, events = tmp_path / "run.json", []
     path.write_bytes(b"old")
     real_fsync, real_replace = os.fsync, os.replace
@@ -206,12 +214,18 @@ def test_a_file_is_replaced_in_the_order_that_survives_a_power_cut(tmp_path: Pat
     monkeypatch.setattr(durable.os, "replace", replace)
     durable.replace_file(path, b"new")
     temporary = events[0][1]
-    assert events == [("fsync", temporary, b"new", b"old"), ("replace", temporary, path), ("fsync", tmp_path, False, b"new")]
+    assert events == [
+        ("fsync", temporary, b"new", b"old"),
+        ("replace", temporary, path),
+        ("fsync", tmp_path, False, b"new"),
+    ]
     assert temporary.parent == tmp_path and [one.name for one in tmp_path.iterdir()] == ["run.json"]
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.ENOTSUP, errno.EIO])
-def test_only_a_directory_that_cannot_be_synced_is_passed_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+def test_only_a_directory_that_cannot_be_synced_is_passed_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
     def fsync(descriptor: int) -> None:
         raise OSError(number, os.strerror(number))
 
@@ -243,9 +257,25 @@ def test_secrets_stay_out_of_the_command_line() -> None:
         "password=p=q",
         "url=https://me:pw@host/x",
     ]
-    command += ["hf_ABCDEFGHIJKLMN", "tokens_per_microbatch=4096", "eos_token=</s>", "lr=1e-6", "--verbose", "data=a.jsonl"]
+    command += [
+        "hf_ABCDEFGHIJKLMN",
+        "tokens_per_microbatch=4096",
+        "eos_token=</s>",
+        "lr=1e-6",
+        "--verbose",
+        "data=a.jsonl",
+    ]
     assert redact(command) == [
-        *["preftune", "train", "hub_token=***", "--api-key", "***", "track.wandb_api_key=***", "password=***", "url=https://***@host/x"],
+        *[
+            "preftune",
+            "train",
+            "hub_token=***",
+            "--api-key",
+            "***",
+            "track.wandb_api_key=***",
+            "password=***",
+            "url=https://***@host/x",
+        ],
         *["***", "tokens_per_microbatch=4096", "eos_token=</s>", "lr=1e-6", "--verbose", "data=a.jsonl"],
     ]
     assert RunSession.begin(["--token", "x"], 1).command == ("--token", "***")
@@ -264,7 +294,10 @@ def test_secrets_of_the_config_stay_out_of_the_run_directory_and_may_change(tmp_
         assert not [secret for secret in ("pa55word", "abc1", "abc2", "abc3", "1234", "abc4") if secret in written]
         assert "https://***@host:8/v1?api_key=***&version=2&sig=***" in written and "</s>" in written
         others = {"hub_token": "new", "password": 5, "list": ["http://a:new@b"], "eos_token": "</s>"}
-        assert directory.decide_resume(judged(url.replace("pa55word", "new").replace("abc1", "newer"), **others), "auto") == "resume"
+        assert (
+            directory.decide_resume(judged(url.replace("pa55word", "new").replace("abc1", "newer"), **others), "auto")
+            == "resume"
+        )
         for changed in (url.replace("host", "other"), url.replace("version=2", "version=3")):
             with pytest.raises(UserError, match=r"config judge\.parts\.a\.endpoint\.url: ") as error:
                 directory.decide_resume(judged(changed, **others), "auto")
@@ -273,7 +306,10 @@ def test_secrets_of_the_config_stay_out_of_the_run_directory_and_may_change(tmp_
 
 def test_a_run_whose_manifest_still_holds_a_secret_goes_on(tmp_path: Path) -> None:
     old = judged("https://host/v1")
-    plain = {**CONFIG, "judge": {"parts": {"a": {"endpoint": {"url": "https://me:pa55word@host/v1", "model": "m"}, "options": {}}}}}
+    plain = {
+        **CONFIG,
+        "judge": {"parts": {"a": {"endpoint": {"url": "https://me:pa55word@host/v1", "model": "m"}, "options": {}}}},
+    }
     with RunDirectory(tmp_path) as directory:
         directory.write_manifest(old.model_copy(update={"config": plain}))
         assert directory.decide_resume(old, "auto") == "resume"
@@ -319,14 +355,19 @@ def test_the_same_run_goes_on_unless_it_is_finished(tmp_path: Path, status: str,
         (manifest({**CONFIG, "extra": None}), r"config extra: \(absent\) -> null"),
         (manifest({k: v for k, v in CONFIG.items() if k != "lr"}), r"config lr: 1e-06 -> \(absent\)"),
         (manifest(data={"train.jsonl": "b" * 64}), r"data train\.jsonl: sha256 a{12} -> sha256 b{12}"),
-        (manifest(data={"other.jsonl": "a" * 64}), r"data other\.jsonl: \(absent\) -> .*data train\.jsonl: .* -> \(absent\)"),
+        (
+            manifest(data={"other.jsonl": "a" * 64}),
+            r"data other\.jsonl: \(absent\) -> .*data train\.jsonl: .* -> \(absent\)",
+        ),
         (manifest(model_hash="d" * 64), r"model weights: sha256 c{12} -> sha256 d{12}"),
         (manifest(method="sft"), r"method: dpo -> sft"),
         (manifest({**CONFIG, "lr": 2.0, "max_steps": 11}), r"config lr: .*; config max_steps: 10 -> 11"),
     ],
 )
 @pytest.mark.parametrize("status", ["running", "finished"])
-def test_a_changed_run_is_refused_and_each_change_named(tmp_path: Path, current: RunManifest, message: str, status: str) -> None:
+def test_a_changed_run_is_refused_and_each_change_named(
+    tmp_path: Path, current: RunManifest, message: str, status: str
+) -> None:
     before = (existing(tmp_path, status) / "run.json").read_bytes()
     with pytest.raises(UserError, match=message) as refusal:
         decide(tmp_path, current)
@@ -381,7 +422,13 @@ def test_rows_come_back(tmp_path: Path) -> None:
     log = log_of(tmp_path, 3)
     log.append(4, "train", {"loss": 0.1 + 0.2, "record_ids": ["a\u2028b", "ü\n"]})
     rows = read_metrics(log.path)
-    assert [(row["step"], row["kind"]) for row in rows] == [(1, "train"), (2, "train"), (2, "eval"), (3, "train"), (4, "train")]
+    assert [(row["step"], row["kind"]) for row in rows] == [
+        (1, "train"),
+        (2, "train"),
+        (2, "eval"),
+        (3, "train"),
+        (4, "train"),
+    ]
     assert rows[-1] == {"step": 4, "kind": "train", "loss": 0.1 + 0.2, "record_ids": ["a\u2028b", "ü\n"]}
     assert log.path.read_bytes().count(b"\n") == 5
 
@@ -415,7 +462,18 @@ def test_a_torn_last_line_is_dropped_wherever_it_tore_and_the_next_row_starts_cl
 
 
 @pytest.mark.parametrize(
-    "bad", [b"", b"{", b"null", b"[1]", b'{"step": 2}', b'{"step": "2", "kind": "train"}', b'{"step": 2, "kind": "x"}', b"\xff", b"\0"]
+    "bad",
+    [
+        b"",
+        b"{",
+        b"null",
+        b"[1]",
+        b'{"step": 2}',
+        b'{"step": "2", "kind": "train"}',
+        b'{"step": 2, "kind": "x"}',
+        b"\xff",
+        b"\0",
+    ],
 )
 def test_any_other_bad_line_is_an_error_that_names_it(tmp_path: Path, bad: bytes) -> None:
     log = log_of(tmp_path, 3)
@@ -457,7 +515,8 @@ def write_metrics(path: Path, point: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("point", "rows"), [("metrics.before", 3), ("metrics.written", 4), ("metrics.jsonl.written", 3), ("metrics.jsonl.replaced", 1)]
+    ("point", "rows"),
+    [("metrics.before", 3), ("metrics.written", 4), ("metrics.jsonl.written", 3), ("metrics.jsonl.replaced", 1)],
 )
 def test_killed_while_appending_or_truncating_the_rows_are_whole(tmp_path: Path, point: str, rows: int) -> None:
     log = log_of(tmp_path, 2)
@@ -480,7 +539,9 @@ def test_a_full_disk_in_the_middle_of_a_row_leaves_no_torn_line(tmp_path: Path) 
     assert [row["step"] for row in read_metrics(log.path)] == [1, 2, 2, 3]
 
 
-def test_truncating_on_a_full_disk_keeps_every_row_and_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncating_on_a_full_disk_keeps_every_row_and_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     log = log_of(tmp_path, 2)
     monkeypatch.setenv(durable.VARIABLE, "metrics.jsonl.written:raise-enospc")
     with pytest.raises(UserError, match=r"No space left on device.*Free some space"):

@@ -21,9 +21,18 @@ def begin(model: Path, folder: Path, *words: str) -> list[str]:
     """The words of a run on this table that was killed after its first checkpoint."""
     data = folder / "talks.csv"
     data.write_text(TALKS)
-    settings = (f"data.path={data}", "data.limit=null", "eval_fraction=0", "eval_every=null", "prompts_per_step=1", *words)
+    settings = (
+        f"data.path={data}",
+        "data.limit=null",
+        "eval_fraction=0",
+        "eval_every=null",
+        "prompts_per_step=1",
+        *words,
+    )
     command = runs.command("sft", model, folder / "run", *settings)
-    assert runs.run(command, folder / "log", failpoint="checkpoint.after_rename:kill") == KILLED, (folder / "log").read_text()
+    assert runs.run(command, folder / "log", failpoint="checkpoint.after_rename:kill") == KILLED, (
+        folder / "log"
+    ).read_text()
     return command
 
 
@@ -35,12 +44,16 @@ def forget(run: Path, **config: Any) -> None:
     (run / "run.json").write_text(json.dumps(manifest))
 
 
-def test_a_run_of_an_earlier_release_is_refused_with_the_option_that_brings_its_records_back(tiny_llama: Path, tmp_path: Path) -> None:
+def test_a_run_of_an_earlier_release_is_refused_with_the_option_that_brings_its_records_back(
+    tiny_llama: Path, tmp_path: Path
+) -> None:
     command = begin(tiny_llama, tmp_path, f"data.columns={EACH_ALONE}")
     forget(tmp_path / "run", columns=None)
     today = [word for word in command if not word.startswith("data.columns=")]
     before = runs.digests_of_tree(tmp_path / "run")
-    with pytest.raises(UserError, match=r"did not begin with these records.*--columns '\{prompt: user, completion: assistant\}'"):
+    with pytest.raises(
+        UserError, match=r"did not begin with these records.*--columns '\{prompt: user, completion: assistant\}'"
+    ):
         runs.train(today)
     assert runs.digests_of_tree(tmp_path / "run") == before
     assert runs.train(command) == 0

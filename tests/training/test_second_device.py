@@ -72,7 +72,9 @@ def test_a_step_of_the_critic_alone(tmp_path: Path) -> None:
     """The policy has no gradient then, and no norm on the device."""
     place = small.place(tmp_path)
     with second_device():
-        (step,) = small.trained(place, tmp_path / "run", "ppo", "max_steps=1", "eval_fraction=0.0", "method.critic_warmup=1")
+        (step,) = small.trained(
+            place, tmp_path / "run", "ppo", "max_steps=1", "eval_fraction=0.0", "method.critic_warmup=1"
+        )
     assert step["taken"] and step["grad_norm"] > 0
 
 
@@ -126,12 +128,16 @@ def test_a_state_in_the_cpus_memory_is_waited_for_once_a_step() -> None:
         second.WAITS[:] = []
         optimizer.step()
         assert len(second.WAITS) == 1
-        assert all(state["exp_avg"].device.type == "cpu" and state["exp_avg"].min() > 0 for state in optimizer.state.values())
+        assert all(
+            state["exp_avg"].device.type == "cpu" and state["exp_avg"].min() > 0 for state in optimizer.state.values()
+        )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("methods", "float64"), [(KINDS, True), (ON_RECORDS.keys() - {"reward_process"}, False)], ids=["one of each kind", "every method"]
+    ("methods", "float64"),
+    [(KINDS, True), (ON_RECORDS.keys() - {"reward_process"}, False)],
+    ids=["one of each kind", "every method"],
 )
 def test_a_step_gives_the_numbers_of_the_cpu(methods: Collection[str], float64: bool) -> None:
     """Of every method but the one that needs records with steps."""

@@ -17,7 +17,9 @@ from tests.training import runs
 
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["reward", "dpo", "reward_listwise"])
-def test_a_run_says_what_the_second_half_of_its_first_epoch_added(method: str, tiny_llama: Path, tmp_path: Path) -> None:
+def test_a_run_says_what_the_second_half_of_its_first_epoch_added(
+    method: str, tiny_llama: Path, tmp_path: Path
+) -> None:
     """In the first of two epochs. Its accuracies are those that evaluations at the same steps log."""
     words = ("data.limit=16", "eval_every=2", "max_length=256", "tokens_per_microbatch=256")
     assert runs.train(runs.command(method, tiny_llama, tmp_path / "run", *words)) == 0
@@ -25,7 +27,10 @@ def test_a_run_says_what_the_second_half_of_its_first_epoch_added(method: str, t
     found = {row["step"]: row["accuracy"] for row in rows}
     last = rows[-1]
     assert last["step"] == 8 and (last["half_accuracy"], last["whole_accuracy"]) == pytest.approx((found[2], found[4]))
-    assert last["data_gain"] == pytest.approx(found[4] - found[2]) and last["data_gain_low"] <= last["data_gain"] <= last["data_gain_high"]
+    assert (
+        last["data_gain"] == pytest.approx(found[4] - found[2])
+        and last["data_gain_low"] <= last["data_gain"] <= last["data_gain_high"]
+    )
     assert "too few to say" in describe_second_half(last) and "data_gain" not in rows[1]
 
 
@@ -47,13 +52,20 @@ def test_its_interval_has_the_true_gain_in_95_of_100_runs() -> None:
 @pytest.mark.parametrize(
     ("low", "high", "says", "advises"),
     [
-        (0.01, 0.08, "+3 points (95% interval +1 to +8). It was still improving. That does not show that it needs more data", True),
+        (
+            0.01,
+            0.08,
+            "+3 points (95% interval +1 to +8). It was still improving. That does not show that it needs more data",
+            True,
+        ),
         (-0.03, 0.01, "almost stopped improving", False),
         (0.005, 0.015, "almost stopped improving", False),
         (-0.03, 0.08, "40 questions are too few to say whether the model was still improving", False),
     ],
 )
-def test_stored_metrics_are_reported_as_progress_not_as_the_value_of_data(low: float, high: float, says: str, advises: bool) -> None:
+def test_stored_metrics_are_reported_as_progress_not_as_the_value_of_data(
+    low: float, high: float, says: str, advises: bool
+) -> None:
     shares = {"half_accuracy": 0.6, "whole_accuracy": 0.63, "data_gain": 0.03}
     metrics = json.loads(json.dumps({**shares, "data_gain_low": low, "data_gain_high": high, "data_gain_prompts": 40}))
     assert says in describe_second_half(metrics)
@@ -64,7 +76,13 @@ def test_stored_metrics_are_reported_as_progress_not_as_the_value_of_data(low: f
 
 @pytest.mark.parametrize(
     ("records", "most", "compares", "held_out", "halves"),
-    [(10, None, True, 1, (2, 5)), (10, 4, True, 1, (2, 4)), (2, None, True, 1, ()), (10, None, False, 1, ()), (10, None, True, 0, ())],
+    [
+        (10, None, True, 1, (2, 5)),
+        (10, 4, True, 1, (2, 4)),
+        (2, None, True, 1, ()),
+        (10, None, False, 1, ()),
+        (10, None, True, 0, ()),
+    ],
 )
 def test_the_accuracy_is_taken_after_half_of_the_first_epoch_and_at_its_end(
     records: int, most: int | None, compares: bool, held_out: int, halves: tuple[int, ...]

@@ -32,7 +32,11 @@ HEADS = {
     "qwen3": {"num_key_value_heads": 1},
     "gemma2": {},
     "gemma3_text": {"num_attention_heads": 8, "num_key_value_heads": 2},  # four processes: each key-value head twice
-    "gpt_oss": {"num_local_experts": 2, "num_experts_per_tok": 2, "sliding_window": 6},  # an attention sink for each head
+    "gpt_oss": {
+        "num_local_experts": 2,
+        "num_experts_per_tok": 2,
+        "sliding_window": 6,
+    },  # an attention sink for each head
 }
 
 
@@ -78,8 +82,12 @@ def as_one(folder: str, together: int, cases: Sequence[str], shard: str) -> None
         assert several.evaluate(step) == pytest.approx(one.evaluate(step), rel=10 * exact, abs=exact), case
         assert several.loss_shares == pytest.approx(one.loss_shares, rel=10 * exact, abs=exact), case
         whole = in_one_piece(several.model)
-        for (name, p), q in zip(whole.named_parameters() if whole else (), one.model.parameters(), strict=whole is not None):
-            torch.testing.assert_close(p, q, atol=20 * exact, rtol=1e-3, msg=lambda text, name=name, case=case: f"{case} {name}: {text}")
+        for (name, p), q in zip(
+            whole.named_parameters() if whole else (), one.model.parameters(), strict=whole is not None
+        ):
+            torch.testing.assert_close(
+                p, q, atol=20 * exact, rtol=1e-3, msg=lambda text, name=name, case=case: f"{case} {name}: {text}"
+            )
     world.leave()
 
 
@@ -87,7 +95,11 @@ def as_one(folder: str, together: int, cases: Sequence[str], shard: str) -> None
 @pytest.mark.parametrize("size", [2, 4])
 @pytest.mark.parametrize("kind", HEADS)
 def test_processes_that_share_each_text_train_as_one(kind: str, size: int, tmp_path: Path) -> None:
-    cases = ("dpo", "sft", "dpo with recomputed activations", "reward", "dpo in bf16") if kind == "llama" else ("dpo", "sft")
+    cases = (
+        ("dpo", "sft", "dpo with recomputed activations", "reward", "dpo in bf16")
+        if kind == "llama"
+        else ("dpo", "sft")
+    )
     folder = tiny.save(tmp_path / "model", kind, **HEADS[kind])
     assert run_world(as_one, str(folder), size, cases, "none", size=size) == [0] * size
 
@@ -104,7 +116,9 @@ def test_a_run_goes_on_with_another_number_of_processes_for_each_text(tiny_llama
     words, log = command("dpo", tiny_llama, tmp_path / "several", "lora.rank=4"), tmp_path / "log"
     for size, failpoints in ((2, dict.fromkeys(range(2), "step:term:3")), (4, dict.fromkeys(range(4), "step:term:2"))):
         wanted = [*words, f"sequence_parallel={size}"]
-        assert run_world(runs._child, wanted, str(log), "", size=size, failpoints=failpoints) == [143] * size, log.read_text()
+        assert run_world(runs._child, wanted, str(log), "", size=size, failpoints=failpoints) == [143] * size, (
+            log.read_text()
+        )
     assert runs.train(words) == 0
     assert runs.train(command("dpo", tiny_llama, tmp_path / "one", "lora.rank=4")) == 0
     for ours, theirs in zip(runs.rows(tmp_path / "several"), runs.rows(tmp_path / "one"), strict=True):
@@ -119,11 +133,21 @@ def test_a_run_goes_on_with_another_number_of_processes_for_each_text(tiny_llama
     [
         ("llama", {}, (), "2 processes are to share each text, and there are 1 in all"),
         ("llama", {}, ("sequence_parallel=8",), "the attention of this model has 4 heads, too few for 8 processes"),
-        ("gptj", {"n_embd": 32, "n_layer": 2, "n_head": 4, "rotary_dim": 4}, (), "processes cannot share the texts of gptj"),
+        (
+            "gptj",
+            {"n_embd": 32, "n_layer": 2, "n_head": 4, "rotary_dim": 4},
+            (),
+            "processes cannot share the texts of gptj",
+        ),
     ],
 )
 def test_what_cannot_work_is_refused_before_a_model_is_loaded(
-    kind: str, options: dict[str, Any], words: tuple[str, ...], why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kind: str,
+    options: dict[str, Any],
+    words: tuple[str, ...],
+    why: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     from rich.console import Console
 

@@ -50,14 +50,18 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("fits", [False, True])
-def test_a_large_model_is_copied_only_where_that_fits(fits: bool, tiny_llama: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_model_is_copied_only_where_that_fits(
+    fits: bool, tiny_llama: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     policy = open_policy(str(tiny_llama))
     size = sum(16 * p.numel() for p in policy.parameters())
     monkeypatch.setattr(sharding, "memory", lambda device: (size, int(1.5 * size)))
     monkeypatch.setattr(sharding.dist, "broadcast", lambda value, source: None)
     monkeypatch.setattr(sharding, "init_device_mesh", None)
     same = lambda value: value
-    world: Any = SimpleNamespace(size=2, first=True, device=torch.device("cpu"), share=same, share_result=lambda make: make())
+    world: Any = SimpleNamespace(
+        size=2, first=True, device=torch.device("cpu"), share=same, share_result=lambda make: make()
+    )
     with nullcontext() if fits else pytest.raises(TypeError, match="NoneType"):  # it begins to divide
         open_everywhere(lambda device: policy, world, "auto", lambda: fits)
 
@@ -92,14 +96,20 @@ def as_one(folder: str, kind: str) -> None:
     for case in CASES:
         one, two = learner(case, Path(folder), alone, "none"), learner(case, Path(folder), world, "full")
         assert is_sharded(two.model) and not is_sharded(one.model)
-        assert sum(local(p).numel() for p in two.model.parameters()) < 0.6 * sum(p.numel() for p in one.model.parameters())
+        assert sum(local(p).numel() for p in two.model.parameters()) < 0.6 * sum(
+            p.numel() for p in one.model.parameters()
+        )
         compute = one.model.backbone.compute
-        close = 1e-5 if compute == torch.float32 else 1e-3 if "LoRA" in case else 5e-3  # norms that train travel in bf16, too
+        close = (
+            1e-5 if compute == torch.float32 else 1e-3 if "LoRA" in case else 5e-3
+        )  # norms that train travel in bf16, too
         gathered: set[torch.dtype] = set()
         inside = next(m for name, m in two.model.named_modules() if name.endswith("layers.0.mlp.down_proj"))
         inside.register_forward_pre_hook(lambda linear, _, into=gathered: into.add(linear.weight.dtype))
         tokenized = [tiny.record(5 + i % 7, (4 + i, 9 - i % 5), seed=i) for i in range(7)]
-        kept = [t for t in (one.record_loss.select_responses(t, one.options) for t in tokenized) if not isinstance(t, str)]
+        kept = [
+            t for t in (one.record_loss.select_responses(t, one.options) for t in tokenized) if not isinstance(t, str)
+        ]
         for index, count in enumerate((7, 1, 5)):
             a, b = one.step(kept[:count], index), two.step(kept[:count], index)
             assert (b.loss, b.grad_norm) == pytest.approx((a.loss, a.grad_norm), rel=close), (case, index)
@@ -110,9 +120,15 @@ def as_one(folder: str, kind: str) -> None:
         assert two.evaluate(kept)["loss"] == pytest.approx(one.evaluate(kept)["loss"], rel=10 * close), case
         whole = in_one_piece(two.model)
         assert (whole is None) == (world.rank > 0)
-        for (name, p), q in zip(whole.named_parameters() if whole else (), one.model.parameters(), strict=whole is not None):
-            torch.testing.assert_close(p, q, atol=20 * close, rtol=1e-3, msg=lambda text, name=name, case=case: f"{case} {name}: {text}")
-        if served := in_one_piece(two.model, to_sample=True):  # half as many bytes for a server, where products are bf16
+        for (name, p), q in zip(
+            whole.named_parameters() if whole else (), one.model.parameters(), strict=whole is not None
+        ):
+            torch.testing.assert_close(
+                p, q, atol=20 * close, rtol=1e-3, msg=lambda text, name=name, case=case: f"{case} {name}: {text}"
+            )
+        if served := in_one_piece(
+            two.model, to_sample=True
+        ):  # half as many bytes for a server, where products are bf16
             assert next(p for name, p in served.named_parameters() if "down_proj" in name).dtype == compute, case
     if world.size == 3:
         every_method(folder, alone, world)
@@ -122,19 +138,26 @@ def as_one(folder: str, kind: str) -> None:
 def every_method(folder: str, alone: Processes, world: Processes) -> None:
     """A step of each method of the table, one after the other on the same models."""
     for inside in ("policy", "reward"):
-        pair = [learner("dpo" if inside == "policy" else "reward", Path(folder), *where) for where in ((alone, "none"), (world, "full"))]
+        pair = [
+            learner("dpo" if inside == "policy" else "reward", Path(folder), *where)
+            for where in ((alone, "none"), (world, "full"))
+        ]
         for name, row in ON_RECORDS.items():
             if row.loss.model != inside:
                 continue
             if row.loss.token_scores:
                 examples = [record(*STEPS[: 1 + n % 2]) for n in range(5)]
-                examples = [replace(e, responses=(replace(e.responses[0], label=n % 2 == 0),)) for n, e in enumerate(examples)]
+                examples = [
+                    replace(e, responses=(replace(e.responses[0], label=n % 2 == 0),)) for n, e in enumerate(examples)
+                ]
                 tokenized = [tokenized_record for example in examples for tokenized_record in trees_of(example, name)]
             else:
                 tokenized = [tiny.record(5 + i % 7, (4 + i, 9 - i % 5, 6), seed=i) for i in range(5)]
                 tokenized = [
                     tokenized_record
-                    for tokenized_record in (row.loss.select_responses(tokenized_record, row.options()) for tokenized_record in tokenized)
+                    for tokenized_record in (
+                        row.loss.select_responses(tokenized_record, row.options()) for tokenized_record in tokenized
+                    )
                     if not isinstance(tokenized_record, str)
                 ]
             assert tokenized, name
@@ -153,7 +176,9 @@ def every_method(folder: str, alone: Processes, world: Processes) -> None:
         pytest.param("qwen2", 2, {"tie_word_embeddings": True}, marks=pytest.mark.slow),
     ],
 )
-def test_processes_with_a_part_of_the_model_each_train_as_one(kind: str, size: int, options: dict[str, Any], tmp_path: Path) -> None:
+def test_processes_with_a_part_of_the_model_each_train_as_one(
+    kind: str, size: int, options: dict[str, Any], tmp_path: Path
+) -> None:
     assert run_world(as_one, str(tiny.save(tmp_path / "model", kind, **options)), kind, size=size) == [0] * size
 
 
@@ -196,7 +221,9 @@ def whole_run(model: Path, output: Path) -> list[str]:
 
 
 @pytest.mark.long
-def test_killed_in_a_step_and_in_a_save_and_resumed_by_another_number_of_processes(tiny_llama: Path, tmp_path: Path) -> None:
+def test_killed_in_a_step_and_in_a_save_and_resumed_by_another_number_of_processes(
+    tiny_llama: Path, tmp_path: Path
+) -> None:
     """Saved by two processes, then continued by two, three and one; the end is that of one process that nothing disturbed."""
     output = tmp_path / "two"
     killed(tiny_llama, output, {1: "step:kill:3"})
@@ -204,7 +231,11 @@ def test_killed_in_a_step_and_in_a_save_and_resumed_by_another_number_of_process
     assert "Resuming after step 2" in killed(tiny_llama, output, {0: "checkpoint.after_rename:kill:1"}, size=3)
     assert not [*output.rglob("*.pt"), *output.rglob("*.pkl"), *output.rglob(".metadata")]
     shutil.copytree(output, tmp_path / "three")
-    assert run_world(runs._child, whole_run(tiny_llama, tmp_path / "three"), str(tmp_path / "log"), "", size=3) == [0, 0, 0]
+    assert run_world(runs._child, whole_run(tiny_llama, tmp_path / "three"), str(tmp_path / "log"), "", size=3) == [
+        0,
+        0,
+        0,
+    ]
     assert "Resuming after step 4" in (tmp_path / "log").read_text()
     assert runs.train(whole_run(tiny_llama, output)) == 0  # one process
     assert runs.train(whole_run(tiny_llama, tmp_path / "one")) == 0

@@ -79,7 +79,9 @@ sys.exit(stop.stopped("saved").exit_code)
 
 def start(script: str, *words: str, **environment: str) -> tuple[subprocess.Popen[str], str]:
     env = {**os.environ, **environment}
-    process = subprocess.Popen([sys.executable, "-c", script, *words], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=env)
+    process = subprocess.Popen(
+        [sys.executable, "-c", script, *words], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=env
+    )
     assert process.stdout
     return process, process.stdout.readline().strip()
 
@@ -100,7 +102,9 @@ def test_the_first_signal_lets_the_loop_save_and_names_the_exit_code(number: sig
 
 @pytest.mark.parametrize("first", CODES)
 @pytest.mark.parametrize("second", CODES)
-def test_the_second_signal_ends_the_process_at_once_even_inside_a_kernel(first: signal.Signals, second: signal.Signals) -> None:
+def test_the_second_signal_ends_the_process_at_once_even_inside_a_kernel(
+    first: signal.Signals, second: signal.Signals
+) -> None:
     process, _ = start(STUCK)
     process.send_signal(first)
     assert process.stderr

@@ -38,11 +38,17 @@ def test_sizes_parameters_and_downloads_belong_together() -> None:
         with torch.device("meta"):
             whole = AutoModelForCausalLM.from_config(AutoConfig.for_model(**suggested.architecture(model)))
         assert sum(weight.numel() for weight in whole.parameters()) == model.parameters, model.name
-        assert 2 * model.parameters <= model.download < 2.6 * model.parameters, "bf16; some files have the shared embeddings twice"
+        assert 2 * model.parameters <= model.download < 2.6 * model.parameters, (
+            "bf16; some files have the shared embeddings twice"
+        )
 
 
-def test_the_command_names_three_and_how_to_go_on(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(suggested, "measured", lambda models: [one for one in NEEDS if one.name in {model.name for model in models}])
+def test_the_command_names_three_and_how_to_go_on(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(
+        suggested, "measured", lambda models: [one for one in NEEDS if one.name in {model.name for model in models}]
+    )
     monkeypatch.setenv("COLUMNS", "120")
     assert run(["models", "--language", "zh", "--minutes", "100"]) == 0
     said = capsys.readouterr().out
@@ -53,7 +59,9 @@ def test_the_command_names_three_and_how_to_go_on(monkeypatch: pytest.MonkeyPatc
     assert [(row["name"], row["seconds"]) for row in rows[1:]] == [("smollm2", 600), ("Qwen/Qwen3-0.6B", 5400)]
     assert run(["models", "language=en", "--json"]) == 0
     assert len(json.loads(capsys.readouterr().out)) == len(MODELS)
-    assert run(["train", "dpo", "data=sample:support", "output=x"]) == 2 and "`preftune models`" in capsys.readouterr().err
+    assert (
+        run(["train", "dpo", "data=sample:support", "output=x"]) == 2 and "`preftune models`" in capsys.readouterr().err
+    )
 
 
 @pytest.mark.long

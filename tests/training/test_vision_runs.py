@@ -34,7 +34,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     rows: list[dict[str, Any]] = []
     for colour in ("red", "blue", "green", "black"):
         tiny_images.picture(folder / f"{colour}.png", colour)
-        rows.append({"images": [f"{colour}.png"], "prompt": "Which colour?", "chosen": colour, "rejected": "I see nothing."})
+        rows.append(
+            {"images": [f"{colour}.png"], "prompt": "Which colour?", "chosen": colour, "rejected": "I see nothing."}
+        )
     (folder / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     return folder
 
@@ -60,8 +62,15 @@ def test_dpo_trains_what_transformers_reads(folder: Path) -> None:
     first = next(line for line in read_metrics(output / "metrics.jsonl") if "loss" in line)
     assert first["loss"] == pytest.approx(math.log(2), abs=1e-5)
     model, processor = (kind.from_pretrained(output / "final") for kind in (AutoModelForImageTextToText, AutoProcessor))
-    turns = [{"role": "user", "content": [{"type": "image", "path": str(folder / "red.png")}, {"type": "text", "text": "Which colour?"}]}]
-    inputs = processor.apply_chat_template(turns, tokenize=True, return_dict=True, return_tensors="pt", add_generation_prompt=True)
+    turns = [
+        {
+            "role": "user",
+            "content": [{"type": "image", "path": str(folder / "red.png")}, {"type": "text", "text": "Which colour?"}],
+        }
+    ]
+    inputs = processor.apply_chat_template(
+        turns, tokenize=True, return_dict=True, return_tensors="pt", add_generation_prompt=True
+    )
     assert model(**inputs).logits.isfinite().all()
 
 
@@ -91,7 +100,9 @@ def test_grpo_samples_and_trains_with_images_and_goes_on_with_a_rollout_on_disk(
     stopped = folder / "stopped"
     for steps in (1, 2):
         run(folder, "grpo", *words, f"max_steps={steps}", output=stopped)
-    first, *_ = losses = [[line for line in read_metrics(each / "metrics.jsonl") if "loss" in line] for each in (straight, stopped)]
+    first, *_ = losses = [
+        [line for line in read_metrics(each / "metrics.jsonl") if "loss" in line] for each in (straight, stopped)
+    ]
     assert len(first) == 2 and first[0]["score"] < 1
     assert first[0]["step_kl"] < 1e-6, "the step reads what was sampled from, images included"
     assert [line["loss"] for line in losses[1]] == [line["loss"] for line in first]
@@ -107,19 +118,29 @@ def test_conversations_about_images_are_trained_as_they_were_sampled(folder: Pat
         "rollout.max_new_tokens=24",
         "rollout.stop=[e, a, o]",
     )
-    rows = read_metrics(run(folder, "rloo", *talk, "max_length=200", "method.passes=2", output=tmp_path / "out") / "metrics.jsonl")
+    rows = read_metrics(
+        run(folder, "rloo", *talk, "max_length=200", "method.passes=2", output=tmp_path / "out") / "metrics.jsonl"
+    )
     first = next(row for row in rows if "loss" in row)
     assert first["turns"] > 1 and first["ratio"] == 1.0 and first["sampler_gap"] < 1e-5
 
 
 @pytest.mark.few(1)
-@pytest.mark.parametrize("words", [("teacher.system=Name the colour.",), ("teacher.model={model}", "method.responses=given")])
-def test_a_teacher_sees_the_images(folder: Path, tmp_path: Path, words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "words", [("teacher.system=Name the colour.",), ("teacher.model={model}", "method.responses=given")]
+)
+def test_a_teacher_sees_the_images(
+    folder: Path, tmp_path: Path, words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
     seen = []
     forward = Predictions.of
-    monkeypatch.setattr(Predictions, "of", lambda model, batch, *more: seen.append(batch.images) or forward(model, batch, *more))
+    monkeypatch.setattr(
+        Predictions, "of", lambda model, batch, *more: seen.append(batch.images) or forward(model, batch, *more)
+    )
     words = tuple(word.format(model=folder / "model") for word in words)
-    rows = read_metrics(run(folder, "distill", "rollout.max_new_tokens=8", *words, output=tmp_path / "out") / "metrics.jsonl")
+    rows = read_metrics(
+        run(folder, "distill", "rollout.max_new_tokens=8", *words, output=tmp_path / "out") / "metrics.jsonl"
+    )
     assert [math.isfinite(row["loss"]) for row in rows if "loss" in row] == [True] * 2
     assert seen and all(images is not None and all(images.records) for images in seen)
 
@@ -127,8 +148,17 @@ def test_a_teacher_sees_the_images(folder: Path, tmp_path: Path, words: tuple[st
 @pytest.mark.long
 def test_the_next_rollout_is_sampled_in_the_background(folder: Path) -> None:
     """The thread has a copy of the policy, which reads images, too."""
-    words = ("rollout.n=2", "rollout.max_new_tokens=8", "rollout.asynchronous=true", "method.importance_cap=2", "max_steps=3", "epochs=2")
-    rows = read_metrics(run(folder, "grpo", *words, f"judge={__file__}:reward", output=folder / "ahead") / "metrics.jsonl")
+    words = (
+        "rollout.n=2",
+        "rollout.max_new_tokens=8",
+        "rollout.asynchronous=true",
+        "method.importance_cap=2",
+        "max_steps=3",
+        "epochs=2",
+    )
+    rows = read_metrics(
+        run(folder, "grpo", *words, f"judge={__file__}:reward", output=folder / "ahead") / "metrics.jsonl"
+    )
     assert [math.isfinite(row["loss"]) for row in rows if "loss" in row] == [True] * 3
 
 
@@ -141,7 +171,8 @@ PARTS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "words", [pytest.param(words, id=name, marks=pytest.mark.slow if name == "copied" else ()) for name, words in PARTS.items()]
+    "words",
+    [pytest.param(words, id=name, marks=pytest.mark.slow if name == "copied" else ()) for name, words in PARTS.items()],
 )
 def test_two_processes_give_what_one_gives(folder: Path, tmp_path: Path, words: tuple[str, ...]) -> None:
     """Half of the prompts have no image, so that often one of the processes has nothing to see."""
@@ -150,7 +181,13 @@ def test_two_processes_give_what_one_gives(folder: Path, tmp_path: Path, words: 
     mixed = [row for one in asked for row in (one, {"prompt": plain, "chosen": one["chosen"], "rejected": "Why?"})]
     images = lambda row: {"images": [str(folder / name) for name in row["images"]]} if "images" in row else {}
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row | images(row)) + "\n" for row in mixed))
-    shared = [f"model={folder / 'model'}", f"data.path={tmp_path / 'pairs.jsonl'}", *SETTINGS, "tokens_per_microbatch=64", "max_length=64"]
+    shared = [
+        f"model={folder / 'model'}",
+        f"data.path={tmp_path / 'pairs.jsonl'}",
+        *SETTINGS,
+        "tokens_per_microbatch=64",
+        "max_length=64",
+    ]
     whole, parts = ([words[0], *shared, *words[1:], f"output={tmp_path / name}"] for name in ("whole", "parts"))
     assert run_world(runs._child, parts, str(tmp_path / "log"), "") == [0, 0], (tmp_path / "log").read_text()
     train(whole)

@@ -42,7 +42,9 @@ def watched(tiny_llama: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple
     from preftune.training import prepared
 
     output = tmp_path_factory.mktemp("watched") / "dpo"
-    name, config = resolve(runs.command("dpo", tiny_llama, output, "report_to=tensorboard", "epochs=1", "show_responses=2"))
+    name, config = resolve(
+        runs.command("dpo", tiny_llama, output, "report_to=tensorboard", "epochs=1", "show_responses=2")
+    )
     with (output.parent / "console.txt").open("w+") as file:
         prepared.train(name, config, Console(file=file, width=200))
         file.seek(0)
@@ -57,7 +59,10 @@ def test_each_evaluation_is_one_line_with_its_interval(watched: tuple[Path, str]
     last = evaluated[-1]
     low, value, high = (f"{last[key]:.1%}" for key in ("accuracy_low", "accuracy", "accuracy_high"))
     assert lines[-1].startswith(f"Held out, after step {last['step']}: accuracy {value} ({low} to {high}), margin ")
-    assert last["accuracy_low"] <= last["accuracy"] <= last["accuracy_high"] and last["accuracy_low"] < last["accuracy_high"]
+    assert (
+        last["accuracy_low"] <= last["accuracy"] <= last["accuracy_high"]
+        and last["accuracy_low"] < last["accuracy_high"]
+    )
 
 
 def test_progress_shows_what_matters_for_the_method(watched: tuple[Path, str]) -> None:
@@ -77,9 +82,22 @@ def test_the_tracker_has_every_step(watched: tuple[Path, str]) -> None:
 def test_reinforcement_learning_shows_score_and_kl() -> None:
     step = {"prompts_drawn": 8.0, "score": 0.5, "kl_response": 1.25, "loss": 0.0}
     assert progress_note(step, {"score": 0.4}) == "score 0.500, KL 1.250"
-    held_out = {"score": 0.4, "score_low": 0.3, "score_high": 0.52, "kl_response": 2.0, "response_tokens": 31.0, "records": 8}
-    assert evaluation_line(7, held_out) == "Held out, after step 7: score 0.400 (0.300 to 0.520), KL 2.000, response tokens 31 (8 records)"
-    assert evaluation_line(7, {"score": None, "records": 8}) == "Held out, after step 7: no response could be scored (8 records)"
+    held_out = {
+        "score": 0.4,
+        "score_low": 0.3,
+        "score_high": 0.52,
+        "kl_response": 2.0,
+        "response_tokens": 31.0,
+        "records": 8,
+    }
+    assert (
+        evaluation_line(7, held_out)
+        == "Held out, after step 7: score 0.400 (0.300 to 0.520), KL 2.000, response tokens 31 (8 records)"
+    )
+    assert (
+        evaluation_line(7, {"score": None, "records": 8})
+        == "Held out, after step 7: no response could be scored (8 records)"
+    )
 
 
 def test_sft_shows_the_loss() -> None:
@@ -96,7 +114,9 @@ def test_the_report_shows_responses_before_and_after_and_the_held_out_result(wat
     for when, folder in (("before", read_manifest(output).config["model"]), ("after", output / "final")):  # type: ignore[union-attr]
         model, tokenizer = open_policy(str(folder)), load.load_tokenizer(load.locate(str(folder)))
         prompts = [[Message(**turn) for turn in one["prompt"]] for one in answers["responses"]]
-        for one, written in zip(answers["responses"], generate(model, tokenizer, prompts, max_new_tokens=96), strict=True):
+        for one, written in zip(
+            answers["responses"], generate(model, tokenizer, prompts, max_new_tokens=96), strict=True
+        ):
             assert one[when].removesuffix(" …").strip() == written.text, "what the model's folder answers"
     page = write(output).read_text()
     assert "Responses before and after training" in page and "held out from training" in page
@@ -118,7 +138,10 @@ def test_the_final_model_has_a_card(watched: tuple[Path, str]) -> None:
     facts = card.data.to_dict()
     assert facts == {"library_name": "transformers", "pipeline_tag": "text-generation", "tags": ["preftune", "dpo"]}
     last = [row for row in read_metrics(output / "metrics.jsonl") if row["kind"] == "eval"][-1]
-    assert f"| accuracy | {last['accuracy']:.4g} | {last['accuracy_low']:.4g} to {last['accuracy_high']:.4g} |" in card.text
+    assert (
+        f"| accuracy | {last['accuracy']:.4g} | {last['accuracy_low']:.4g} to {last['accuracy_high']:.4g} |"
+        in card.text
+    )
     [(name, digest)] = read_manifest(output).data.items()  # type: ignore[union-attr]
     assert f"| `{name}` | `{digest}` |" in card.text and '"beta": 0.1' in card.text
     assert str(output.parent) not in card.text, "folders tell about a machine"
@@ -134,9 +157,16 @@ def test_the_card_names_base_model_and_data_on_the_hub(tmp_path: Path) -> None:
     facts = ModelCard(first).data
     assert facts.base_model == "org/base-1B" and facts.datasets == ["org/pairs"]
     (tmp_path / "README.md").write_text(first)
-    second = card("reward", RunManifest.begin("reward", {"model": str(tmp_path)}, data={}, session=session), [], "text-classification")
+    second = card(
+        "reward",
+        RunManifest.begin("reward", {"model": str(tmp_path)}, data={}, session=session),
+        [],
+        "text-classification",
+    )
     facts = ModelCard(second).data
-    assert facts.base_model == "org/base-1B" and facts.pipeline_tag == "text-classification", "the base of the stage before"
+    assert facts.base_model == "org/base-1B" and facts.pipeline_tag == "text-classification", (
+        "the base of the stage before"
+    )
 
 
 class Hub:
@@ -159,14 +189,21 @@ class Hub:
         self.card = path_or_fileobj.decode()
 
 
-def test_push_uploads_the_final_model_of_a_run(watched: tuple[Path, str], monkeypatch: pytest.MonkeyPatch, capfd) -> None:
+def test_push_uploads_the_final_model_of_a_run(
+    watched: tuple[Path, str], monkeypatch: pytest.MonkeyPatch, capfd
+) -> None:
     hub = Hub()
     monkeypatch.setattr("huggingface_hub.HfApi", lambda: hub)
     monkeypatch.setenv("HF_TOKEN", "hf_secretsecretsecret")
     assert run(["push", str(watched[0]), "me/mine"]) == 0
     assert hub.uploaded["repo_id"] == "me/mine" and hub.uploaded["folder_path"] == watched[0] / "final"
     assert {".*", "trained_on.json"} <= {*hub.uploaded["ignore_patterns"]}
-    assert 'model="me/mine"' in hub.card and 'model="."' not in hub.card and "preftune push" not in hub.card and "## Data" in hub.card
+    assert (
+        'model="me/mine"' in hub.card
+        and 'model="."' not in hub.card
+        and "preftune push" not in hub.card
+        and "## Data" in hub.card
+    )
     hub.error = OSError("no route to host")
     assert run(["push", str(watched[0]), "me/mine"]) == 2
     monkeypatch.delenv("HF_TOKEN")
@@ -176,7 +213,11 @@ def test_push_uploads_the_final_model_of_a_run(watched: tuple[Path, str], monkey
     out, errors = capfd.readouterr()
     assert out == "https://huggingface.co/me/mine\n" and "secret" not in errors
     lines = errors.splitlines()
-    assert [line.partition(": ")[0] for line in lines] == ["preftune"] * 3 and "not logged in" in lines[1] and "no model here" in lines[2]
+    assert (
+        [line.partition(": ")[0] for line in lines] == ["preftune"] * 3
+        and "not logged in" in lines[1]
+        and "no model here" in lines[2]
+    )
 
 
 # ---- models with a window: what is shown of them never ends a run, and whom the window binds
@@ -187,7 +228,13 @@ def test_a_prompt_that_the_model_can_learn_but_not_answer_is_not_shown(tmp_path:
     model = tiny.save(tmp_path / "model", max_position_embeddings=64)
     rows = [{"prompt": "Say " + "x" * length, "response": "ok"} for length in (90, 5)]
     (tmp_path / "data.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    words = (f"data.path={tmp_path}/data.jsonl", "eval_fraction=0", "eval_every=null", "max_steps=1", "show_responses=2")
+    words = (
+        f"data.path={tmp_path}/data.jsonl",
+        "eval_fraction=0",
+        "eval_every=null",
+        "max_steps=1",
+        "show_responses=2",
+    )
     assert runs.train(runs.command("sft", model, tmp_path / "run", *words)) == 0
     [shown] = json.loads((tmp_path / "run" / "responses.json").read_text())["responses"]
     assert shown["prompt"] == rows[1]["prompt"]
@@ -225,10 +272,14 @@ def test_a_refused_row_obeys_on_error(tmp_path: Path) -> None:
     with data.open("a") as file:
         file.write(rows(tmp_path / "more.jsonl", 1, roles=("system", "user", "assistant")).read_text())
     words = (f"data.path={data}", f"chat_template={tmp_path / 'strict.jinja'}", *PLAIN)
-    with pytest.raises(UserError, match=r"rows.jsonl:6: 1 of 6 records: .*turn 1 \(system\).*--system join.*--on-error skip"):
+    with pytest.raises(
+        UserError, match=r"rows.jsonl:6: 1 of 6 records: .*turn 1 \(system\).*--system join.*--on-error skip"
+    ):
         setup_of("sft", model, *words)
     skipped = setup_of("sft", model, *words, "data.on_error=skip").train
-    assert len(skipped.examples) == 5 and re.search(r"1 dropped, template_refused: .*rows.jsonl:6 turn 1 \(system\)", skipped.sentence())
+    assert len(skipped.examples) == 5 and re.search(
+        r"1 dropped, template_refused: .*rows.jsonl:6 turn 1 \(system\)", skipped.sentence()
+    )
     assert len(setup_of("sft", model, *words, "data.system=join").train.examples) == 6
 
 
@@ -237,7 +288,9 @@ def test_a_run_that_began_before_lora_had_its_own_lr_keeps_the_old_one(
 ) -> None:
     data, output = rows(tmp_path / "rows.jsonl", 8), tmp_path / "run"
     words = [
-        word for word in runs.command("sft", tiny_llama, output, f"data.path={data}", "lora=true", *PLAIN) if not word.startswith("lr=")
+        word
+        for word in runs.command("sft", tiny_llama, output, f"data.path={data}", "lora=true", *PLAIN)
+        if not word.startswith("lr=")
     ]
 
     def train(*more: str) -> Any:
@@ -248,7 +301,9 @@ def test_a_run_that_began_before_lora_had_its_own_lr_keeps_the_old_one(
     assert train("max_steps=1").config["lr"] == 2e-4  # the default of today
     assert train("max_steps=1", "restart=true", "lr=2e-5").config["lr"] == 2e-5
     written = json.loads((output / "run.json").read_text())
-    (output / "run.json").write_text(json.dumps({key: value for key, value in written.items() if key != "given"}))  # as earlier releases
+    (output / "run.json").write_text(
+        json.dumps({key: value for key, value in written.items() if key != "given"})
+    )  # as earlier releases
     manifest = train("max_steps=1")  # the same run, finished: nothing differs
     assert manifest.config["lr"] == 2e-5 and len(manifest.sessions) == 1
     with pytest.raises(UserError, match=r"lr: 2e-05 -> 0\.0002"):

@@ -36,7 +36,8 @@ def test_the_passage_with_the_answer_is_found(sample: str) -> None:
     said = [{*added(one.reference_answer or "")} for one in asked]
     assert len(asked) == 45 and all(said)
     assert all(
-        any(words <= {*added(str(passage))} for passage in facts.about(one.question)) for one, words in zip(asked, said, strict=True)
+        any(words <= {*added(str(passage))} for passage in facts.about(one.question))
+        for one, words in zip(asked, said, strict=True)
     )
 
 
@@ -48,7 +49,9 @@ def test_the_same_facts_for_all_who_read_data(folder: Path, tmp_path: Path) -> N
     assert sources(system) == ["shop.md"]
     assert prompt_key(told) == prompt_key(Example("Can I return boots?", ()))
     asked = Example("Can I return boots?", told.responses)
-    assert lasting_id(told) == record_id(asked) != record_id(told), "votes on its answers still count when the documents change"
+    assert lasting_id(told) == record_id(asked) != record_id(told), (
+        "votes on its answers still count when the documents change"
+    )
     write([told], tmp_path / "a.jsonl")
     (again,) = preftune.read(tmp_path / "a.jsonl")
     assert again.prompt == told.prompt
@@ -68,7 +71,11 @@ def test_a_changed_price_is_read_at_the_next_question(folder: Path) -> None:
 
 
 def test_a_question_after_another_is_about_the_same(folder: Path) -> None:
-    turns = [Message("user", "Can I return boots?"), Message("assistant", "Yes."), Message("user", "And how long do I have?")]
+    turns = [
+        Message("user", "Can I return boots?"),
+        Message("assistant", "Yes."),
+        Message("user", "And how long do I have?"),
+    ]
     assert "30 days" in Facts(folder).tell(turns)[0].content
 
 
@@ -105,8 +112,16 @@ def test_a_run_learns_with_the_facts_and_knows_them(folder: Path, tmp_path: Path
     from preftune.methods import find
 
     data = tmp_path / "data.jsonl"
-    data.write_text("".join(json.dumps({"prompt": f"Can I return boots {n}?", "response": "Yes."}) + "\n" for n in range(4)))
-    settings = {"model": "m", "data": str(data), "output": str(tmp_path / "run"), "facts": str(folder), "eval_fraction": 0.25}
+    data.write_text(
+        "".join(json.dumps({"prompt": f"Can I return boots {n}?", "response": "Yes."}) + "\n" for n in range(4))
+    )
+    settings = {
+        "model": "m",
+        "data": str(data),
+        "output": str(tmp_path / "run"),
+        "facts": str(folder),
+        "eval_fraction": 0.25,
+    }
     config = file.load(find("sft").config, None, base=settings)
     splits = read_splits(config)
     assert all("30 days" in str(one.prompt) for one in (*splits.train.examples, *splits.held_out.examples))

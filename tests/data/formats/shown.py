@@ -26,12 +26,16 @@ def _response(one: Response) -> str:
 
 
 def _number(score: Any) -> str:
-    return ",".join(f"{name}:{value:g}" for name, value in score.items()) if isinstance(score, Mapping) else f"{score:g}"
+    return (
+        ",".join(f"{name}:{value:g}" for name, value in score.items()) if isinstance(score, Mapping) else f"{score:g}"
+    )
 
 
 def _comparison(one: Comparison) -> str:
     sides = "abcd"[one.first], "abcd"[one.second]
-    said = {1.0: ">".join(sides), 0.0: ">".join(sides[::-1]), 0.5: "=".join(sides)}.get(one.outcome, f"{'>'.join(sides)} {one.outcome:g}")
+    said = {1.0: ">".join(sides), 0.0: ">".join(sides[::-1]), 0.5: "=".join(sides)}.get(
+        one.outcome, f"{'>'.join(sides)} {one.outcome:g}"
+    )
     return f"{one.annotator}: {said}" if one.annotator else said
 
 

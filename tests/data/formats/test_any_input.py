@@ -16,18 +16,26 @@ from preftune.data.formats import file_rows as limits
 from preftune.data.formats.table import FORMATS
 from preftune.errors import UserError
 
-texts = st.text(st.characters(codec="utf-8", exclude_characters="\x00\r\x1f"), min_size=1, max_size=12).filter(lambda text: text.strip())
+texts = st.text(st.characters(codec="utf-8", exclude_characters="\x00\r\x1f"), min_size=1, max_size=12).filter(
+    lambda text: text.strip()
+)
 names = st.sampled_from(
-    sorted({name for form in FORMATS.values() for name in form.fields} | {"rating", "rank", "winner", "response_a", "label", "x"})
+    sorted(
+        {name for form in FORMATS.values() for name in form.fields}
+        | {"rating", "rank", "winner", "response_a", "label", "x"}
+    )
 )
 values: Any = st.recursive(
     st.none() | st.booleans() | st.integers(-3, 3) | st.floats() | st.text(max_size=6),
     lambda inner: (
-        st.lists(inner, max_size=3) | st.dictionaries(names | st.sampled_from(["role", "content", "from", "value"]), inner, max_size=3)
+        st.lists(inner, max_size=3)
+        | st.dictionaries(names | st.sampled_from(["role", "content", "from", "value"]), inner, max_size=3)
     ),
     max_leaves=8,
 )
-in_one_folder = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None)
+in_one_folder = settings(
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None
+)
 
 
 @pytest.fixture
@@ -55,7 +63,9 @@ def outcome(path: Path) -> str:
 @pytest.mark.long
 @in_one_folder
 @given(
-    rows=st.lists(st.tuples(texts, texts, texts).filter(lambda row: row[1].strip() != row[2].strip()), min_size=1, max_size=5),
+    rows=st.lists(
+        st.tuples(texts, texts, texts).filter(lambda row: row[1].strip() != row[2].strip()), min_size=1, max_size=5
+    ),
     mark=st.sampled_from(",;\t"),
 )
 @example(rows=[("0\t", "1\n", "0\t")], mark="\t")

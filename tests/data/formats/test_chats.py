@@ -31,8 +31,18 @@ from preftune.errors import UserError
         ["30/03/2025 09:58", "02/04/2025 10:05", "02/04/2025 10:06", "11/04/2025 13:00"],
         ["02/11/2025 9:58 AM", "02/11/2025 11:05 AM", "03/04/2025 12:06 PM", "03/30/2025 1:00 PM"],
         ["2025年9月30日 9:58", "2025年10月1日 10:05", "2025年10月1日 下午1:06", "2025年10月11日 8:00"],
-        ["2025年9月30日(火) 9時58分", "2025年10月1日(水) 午前10時05分", "2025年10月1日(水) 午後1時06分", "2025年10月11日(土) 8時00分"],
-        ["2025년 9월 30일 오전 9:58", "2025년 10월 1일 오전 10:05", "2025년 10월 1일 오후 1:06", "2025년 10월 11일 오전 8:00"],
+        [
+            "2025年9月30日(火) 9時58分",
+            "2025年10月1日(水) 午前10時05分",
+            "2025年10月1日(水) 午後1時06分",
+            "2025年10月11日(土) 8時00分",
+        ],
+        [
+            "2025년 9월 30일 오전 9:58",
+            "2025년 10월 1일 오전 10:05",
+            "2025년 10월 1일 오후 1:06",
+            "2025년 10월 11일 오전 8:00",
+        ],
         ["30. März 2025 09:58 Uhr", "1. April 2025 10:05 Uhr", "2. April 2025 10:06 Uhr", "1. Mai 2025 13:00 Uhr"],
         ["Mar 30 2025 9:58 AM", "Apr 1 2025 10:05 AM", "Apr 1 2025 1:06 PM", "Apr 11 2025 8:00 AM"],
         ["30 mars 2025 à 09:58", "1 avril 2025 à 10:05", "2 avril 2025 à 10:06", "1 mai 2025 à 13:00"],
@@ -55,7 +65,10 @@ def test_where_times_cannot_be_read_the_order_of_the_file_counts_and_a_line_says
     path.write_text("ticket,sender,message,date\n1,user,Hi?,before lunch\n1,agent,Hello!,at noon\n")
     found = read(path)
     assert found.examples[0].responses[0].text == "Hello!"
-    assert "The times in 'date' are unclear, such as 'before lunch', so the order of the file counts." in found.account.questions
+    assert (
+        "The times in 'date' are unclear, such as 'before lunch', so the order of the file counts."
+        in found.account.questions
+    )
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,11 @@ def test_wrong_columns_are_named_with_the_right_ones(tmp_path: Path) -> None:
 
 
 def test_a_mapping_on_the_command_line() -> None:
-    assert parse("{prompt: q, completion: a.b}") == parse("prompt=q,completion=a.b") == {"prompt": "q", "completion": "a.b"}
+    assert (
+        parse("{prompt: q, completion: a.b}")
+        == parse("prompt=q,completion=a.b")
+        == {"prompt": "q", "completion": "a.b"}
+    )
     with pytest.raises(UserError, match="names no columns"):
         parse("question")
 
@@ -88,7 +92,9 @@ def test_every_public_file_is_read_or_refused_with_the_mapping_that_reads_it(sha
 
 
 def test_prompts_where_responses_are_needed_are_named_as_such() -> None:
-    with pytest.raises(UserError, match=r"the rows are prompts without responses. Use them with an online method such as grpo"):
+    with pytest.raises(
+        UserError, match=r"the rows are prompts without responses. Use them with an online method such as grpo"
+    ):
         read("sample:word_problems")
 
 
@@ -111,4 +117,6 @@ def test_open_assistant_trees_give_ranked_replies(shared_data: Path) -> None:
     example = read(path, on_error="skip").examples[0]
     ranked = sorted(record["replies"], key=lambda reply: reply["rank"])
     assert example.prompt[0].content == record["text"]
-    assert [one.text for one in sorted(example.responses, key=lambda one: one.rank)] == [reply["text"] for reply in ranked]
+    assert [one.text for one in sorted(example.responses, key=lambda one: one.rank)] == [
+        reply["text"] for reply in ranked
+    ]

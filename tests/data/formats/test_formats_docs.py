@@ -65,5 +65,7 @@ def test_every_target_is_named() -> None:
 
 
 def test_every_reason_is_used_somewhere() -> None:
-    source = "".join(path.read_text() for path in Path(__file__).resolve().parents[3].joinpath("src/preftune").rglob("*.py"))
+    source = "".join(
+        path.read_text() for path in Path(__file__).resolve().parents[3].joinpath("src/preftune").rglob("*.py")
+    )
     assert [name for name in REASONS if source.count(f'"{name}"') < 2 and name != REFUSED] == []

@@ -19,7 +19,9 @@ from preftune.data.formats.files import left_out, sources
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
 
-ROWS = [{"prompt": f"p{i}\u2028\u0085end", "chosen": "好" * (i + 1), "rejected": 'say "no",\nthen stop'} for i in range(3)]
+ROWS = [
+    {"prompt": f"p{i}\u2028\u0085end", "chosen": "好" * (i + 1), "rejected": 'say "no",\nthen stop'} for i in range(3)
+]
 LINES = [json.dumps(row, ensure_ascii=False) for row in ROWS]
 
 
@@ -69,7 +71,12 @@ def test_places_are_the_lines_an_editor_shows(tmp_path: Path) -> None:
     table = tmp_path / "b.csv"
     table.write_text('prompt,completion\np1,"two\nlines"\n\np2,c\np3,"a\n\nb"\np4\np5,c\n', encoding="utf-8")
     found = read(table, on_error="skip")
-    assert [(one.prompt, one.where[-2:]) for one in found.examples] == [("p1", ":2"), ("p2", ":5"), ("p3", ":6"), ("p5", "10")]
+    assert [(one.prompt, one.where[-2:]) for one in found.examples] == [
+        ("p1", ":2"),
+        ("p2", ":5"),
+        ("p3", ":6"),
+        ("p5", "10"),
+    ]
     assert [(one.reason, one.where[-2:]) for one in found.dropped] == [("broken_csv", ":9")]
 
 
@@ -78,7 +85,9 @@ def test_csv_cells_of_json_and_long_cells(tmp_path: Path) -> None:
     turns = json.dumps([{"role": "user", "content": "q"}]).replace('"', '""')
     path.write_text(f'prompt,completion,label\n"{turns}","{"x" * 200_000}",true\n[1] is a list,c,0\n', encoding="utf-8")
     first, second = read(path).examples
-    assert first.prompt[0].content == "q" and len(first.responses[0].text) == 200_000 and first.responses[0].label is True
+    assert (
+        first.prompt[0].content == "q" and len(first.responses[0].text) == 200_000 and first.responses[0].label is True
+    )
     assert second.prompt == "[1] is a list" and second.responses[0].label is False
 
 
@@ -245,7 +254,9 @@ def test_hub_data_sets(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(datasets, "load_dataset", load)
     found = read("someone/pairs:test[:3]")
     assert asked == [("someone/pairs", "test[:3]")] and found.rows == 3
-    assert found.examples[2].where == "someone/pairs:test[:3]:row 3" and found.examples[0].meta == {"when": "2026-01-02"}
+    assert found.examples[2].where == "someone/pairs:test[:3]:row 3" and found.examples[0].meta == {
+        "when": "2026-01-02"
+    }
     assert len(found.sha256) == 64 and found.sha256 == read("someone/pairs:test[:3]").sha256
     assert read("someone/pairs/main:test").rows == 3 and asked.pop() == ("someone/pairs", "main", "test")
     assert "someone/nothing: no such file, and no Hugging Face Hub data set" in stops("someone/nothing")
@@ -272,7 +283,9 @@ def test_lines_are_streamed(tmp_path: Path) -> None:
 
 def table(path: Path, rows: list[list[str]], delimiter: str) -> Path:
     """Rows as a program without a CSV library writes them: quotes are text."""
-    path.write_text("\n".join(delimiter.join(row) for row in [["prompt", "completion"], *rows]) + "\n", encoding="utf-8")
+    path.write_text(
+        "\n".join(delimiter.join(row) for row in [["prompt", "completion"], *rows]) + "\n", encoding="utf-8"
+    )
     return path
 
 
@@ -295,7 +308,9 @@ def test_a_stray_quote_loses_no_row(tmp_path: Path, name: str, delimiter: str, s
 
 
 @pytest.mark.parametrize("strays", [{20: '"Hello', 69: 'bye"'}, {i: '"' for i in range(100)}, {3: '"', 4: '"'}])
-def test_rows_between_two_stray_quotes_are_read_or_the_file_is_refused_with_its_line(tmp_path: Path, strays: dict[int, str]) -> None:
+def test_rows_between_two_stray_quotes_are_read_or_the_file_is_refused_with_its_line(
+    tmp_path: Path, strays: dict[int, str]
+) -> None:
     rows = [[f"p{i}", strays.get(i, f"c{i}")] for i in range(100)]
     assert texts(table(tmp_path / "a.tsv", rows, "\t")) == rows
     message = stops(table(tmp_path / "a.csv", rows, ","), on_error="skip")
@@ -312,7 +327,9 @@ def test_a_short_line_in_a_tsv_file_with_bare_quotes_is_named_and_the_rest_is_re
     path = table(tmp_path / "a.tsv", [[f"p{i}", '"'] for i in range(200)], "\t")
     path.write_text(path.read_text().replace('p7\t"', "p7"), encoding="utf-8")
     found = read(path, on_error="skip")
-    assert len(found.examples) == 199 and [(one.reason, one.where[-2:]) for one in found.dropped] == [("broken_csv", ":9")]
+    assert len(found.examples) == 199 and [(one.reason, one.where[-2:]) for one in found.dropped] == [
+        ("broken_csv", ":9")
+    ]
     strays = {20: '"Hello', 69: 'bye"'}
     path = table(tmp_path / "a.tsv", [[f"p{i}", strays.get(i, f"c{i}")] for i in range(100)], "\t")
     path.write_text(path.read_text().replace("p7\tc7", "p7"), encoding="utf-8")
@@ -330,7 +347,10 @@ def test_quoted_cells_are_read_as_pandas_and_csv_read_them(tmp_path: Path, name:
     pieces = ["a", "long word", "\n", "\n\n", ",", "\t", '"', '""', " ", "é", "\r\n", "- x, y\n", "'"]
     for quoting in (csv.QUOTE_MINIMAL, csv.QUOTE_ALL, csv.QUOTE_NONNUMERIC):
         for _ in range(20):
-            rows = [["x" + "".join(random.choices(pieces, k=random.randint(0, 12))) + str(n) for n in range(3)] for _ in range(30)]
+            rows = [
+                ["x" + "".join(random.choices(pieces, k=random.randint(0, 12))) + str(n) for n in range(3)]
+                for _ in range(30)
+            ]
             with (tmp_path / name).open("w", encoding="utf-8", newline="") as file:
                 writer = csv.writer(file, delimiter=delimiter, quoting=quoting)
                 writer.writerows([["prompt", "chosen", "rejected"], *rows])
@@ -389,12 +409,22 @@ def test_json_lines_in_a_json_file_whatever_the_length_of_a_line(tmp_path: Path,
 
 
 def test_a_folder_gives_its_training_files_and_its_other_splits_by_name(tmp_path: Path) -> None:
-    names = {"data/train-00000-of-00002.jsonl": "a", "data/train-00001-of-00002.jsonl": "b", "data/test-0.jsonl": "c", "dev/x.jsonl": "d"}
+    names = {
+        "data/train-00000-of-00002.jsonl": "a",
+        "data/train-00001-of-00002.jsonl": "b",
+        "data/test-0.jsonl": "c",
+        "dev/x.jsonl": "d",
+    }
     for name, text in names.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(json.dumps({"prompt": "p", "completion": text}), encoding="utf-8")
     said = lambda source: "".join(one.responses[0].text for one in read(source).examples)
-    assert (said(tmp_path), said(f"{tmp_path}:train"), said(f"{tmp_path}:test"), said(f"{tmp_path}:dev")) == ("ab", "ab", "c", "d")
+    assert (said(tmp_path), said(f"{tmp_path}:train"), said(f"{tmp_path}:test"), said(f"{tmp_path}:dev")) == (
+        "ab",
+        "ab",
+        "c",
+        "d",
+    )
     assert "There are test, train, validation" in stops(f"{tmp_path}:all")
     assert said(tmp_path / "dev") == "d", "a folder for one split alone is used"
     assert left_out(str(tmp_path)) == ["data/test-0.jsonl", "dev/x.jsonl"] and left_out(str(tmp_path / "dev")) == []
@@ -407,10 +437,16 @@ def test_what_datasets_saved(tmp_path: Path) -> None:
     rows = [{"prompt": f"p{n}", "completion": "好" * (n + 1)} for n in range(5)]
     whole = datasets.Dataset.from_list(rows)
     whole.save_to_disk(tmp_path / "one", num_shards=2)
-    datasets.DatasetDict({"train": whole.select(range(3)), "test": whole.select(range(3, 5))}).save_to_disk(tmp_path / "two")
+    datasets.DatasetDict({"train": whole.select(range(3)), "test": whole.select(range(3, 5))}).save_to_disk(
+        tmp_path / "two"
+    )
     texts = lambda source: [one.responses[0].text for one in read(source).examples]
     every = [row["completion"] for row in rows]
-    assert (texts(tmp_path / "one"), texts(tmp_path / "two"), texts(f"{tmp_path}/two:test")) == (every, every[:3], every[3:])
+    assert (texts(tmp_path / "one"), texts(tmp_path / "two"), texts(f"{tmp_path}/two:test")) == (
+        every,
+        every[:3],
+        every[3:],
+    )
     datasets.load_from_disk(tmp_path / "one").map(lambda row: {"completion": "x"})  # leaves a file beside the data
     assert texts(tmp_path / "one") == every
     pyarrow.feather.write_feather(pyarrow.Table.from_pylist(rows), tmp_path / "file.arrow", compression="uncompressed")
@@ -446,7 +482,11 @@ def test_the_split_depends_on_prompts_and_seed_alone() -> None:
 def test_both_sides_keep_the_order_and_none_is_empty() -> None:
     examples = [example(f"p{n % 10}", str(n)) for n in range(40)]
     train, held = split_by_prompt(examples, 0.01, seed=0)
-    assert len(held) == 4 and [one for one in examples if one in held] == held and [one for one in examples if one in train] == train
+    assert (
+        len(held) == 4
+        and [one for one in examples if one in held] == held
+        and [one for one in examples if one in train] == train
+    )
     assert len(split_by_prompt(examples, 0.99, seed=0)[0]) == 4
 
 
@@ -462,7 +502,11 @@ def test_every_prompt_can_be_held_out() -> None:
 def test_prompt_key_is_of_the_prompt_alone() -> None:
     base = prompt_key(example("q"))
     assert base == prompt_key(example("q", "other")) == prompt_key(example(" q\n")) == prompt_key(Example("q", ()))
-    different = [example("Q"), Example((Message("system", "q"),), ()), Example((Message("user", "q"), Message("user", "q")), ())]
+    different = [
+        example("Q"),
+        Example((Message("system", "q"),), ()),
+        Example((Message("user", "q"), Message("user", "q")), ()),
+    ]
     assert len({base, *(prompt_key(one) for one in different)}) == 4
 
 

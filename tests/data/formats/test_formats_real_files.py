@@ -93,7 +93,9 @@ def test_webgpt_scores_and_ties(shared_data: Path) -> None:
     examples = read(shared_data / "webgpt/comparisons.jsonl").examples
     assert all(sum(response.score for response in example.responses) == 2 for example in examples)
     assert sum(example.responses[0].score == example.responses[1].score for example in examples) == 186
-    for example, row in lines_kept(read(shared_data / "webgpt/comparisons.jsonl"), raw_rows(shared_data / "webgpt/comparisons.jsonl")):
+    for example, row in lines_kept(
+        read(shared_data / "webgpt/comparisons.jsonl"), raw_rows(shared_data / "webgpt/comparisons.jsonl")
+    ):
         (question,) = example.prompt
         rebuilt = [f"## Human:\n{question.content}\n\n## Assistant:\n{response.text}" for response in example.responses]
         assert rebuilt == row["text"]
@@ -131,9 +133,13 @@ def test_alpaca_joins_instruction_and_input(shared_data: Path) -> None:
 def test_kwise_sample_keeps_order_scores_and_source(shared_data: Path) -> None:
     path = shared_data / "sample/kwise.jsonl"
     for example, row in zip(read(path).examples, raw_rows(path), strict=True):
-        assert [(response.text, response.score) for response in example.responses] == list(zip(row["responses"], row["scores"]))
+        assert [(response.text, response.score) for response in example.responses] == list(
+            zip(row["responses"], row["scores"])
+        )
         assert example.source == row["source"] and not example.meta
-        spoken = "".join(("\n\nHuman: " if turn.role == "user" else "\n\nAssistant: ") + turn.content for turn in example.prompt)
+        spoken = "".join(
+            ("\n\nHuman: " if turn.role == "user" else "\n\nAssistant: ") + turn.content for turn in example.prompt
+        )
         assert spoken + "\n\nAssistant:" == row["query"]
 
 

@@ -83,12 +83,16 @@ def test_prompt_and_responses_of_a_row(one, row: dict[str, Any], prompt: Any, re
 
 
 def test_what_belongs_to_a_comparison_or_a_turn_is_kept(one) -> None:
-    assert one({"prompt": "p", "chosen": "x", "rejected": "y", "margin": 2}).comparisons == (Comparison(0, 1, 1.0, strength=2.0),)
+    assert one({"prompt": "p", "chosen": "x", "rejected": "y", "margin": 2}).comparisons == (
+        Comparison(0, 1, 1.0, strength=2.0),
+    )
     named = one({"messages": [{"role": "user", "content": "a", "name": "Ann"}, bot("b")]})
     assert named.meta == {"turn_fields": [{"turn": 0, "name": "Ann"}]}
 
 
-@pytest.mark.parametrize("names", [("prompt", "answer"), ("question", "answer"), ("instruction", "output"), ("prompt", "response")])
+@pytest.mark.parametrize(
+    "names", [("prompt", "answer"), ("question", "answer"), ("instruction", "output"), ("prompt", "response")]
+)
 def test_judged_answers_keep_their_judgement_whatever_the_columns_are_called(one, names: tuple[str, str]) -> None:
     row = dict(zip(names, ("p", "r"), strict=True))
     for column in ("label", "is_correct", "thumbs_up"):
@@ -154,7 +158,10 @@ def test_ultrafeedback_binarized_does_not_repeat_its_prompt(one) -> None:
         ({"prompt": "p", "chosen": 1, "rejected": "x"}, "wrong_type"),
         ({"prompt": [user("p")], "chosen": [user("x")], "rejected": [bot("y")]}, "no_response"),
         ({"prompt": [user("p")], "chosen": [bot("x"), user("z"), bot("w")], "rejected": [bot("y")]}, "prompts_differ"),
-        ({"chosen": [user("q"), bot("x"), user("r"), bot("s")], "rejected": [user("q"), bot("y")]}, "diverges_before_response"),
+        (
+            {"chosen": [user("q"), bot("x"), user("r"), bot("s")], "rejected": [user("q"), bot("y")]},
+            "diverges_before_response",
+        ),
         ({"chosen": [user("q"), {"role": "robot", "content": "x"}], "rejected": [user("q"), bot("y")]}, "unknown_role"),
         ({"prompt": "p", "chosen": "x", "rejected": "y", "margin": "big"}, "bad_score"),
         ({"prompt": "p", "completion": "c", "label": "maybe"}, "bad_label"),
@@ -167,7 +174,8 @@ def test_trl_preference_reasons(one, row: dict, reason: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("written", "meant"), [(True, True), (1, True), ("true", True), ("False", False), (0, False), (0.0, False), ("1", True)]
+    ("written", "meant"),
+    [(True, True), (1, True), ("true", True), ("False", False), (0, False), (0.0, False), ("1", True)],
 )
 def test_kto_labels(one, written: Any, meant: bool) -> None:
     assert one({"prompt": "p", "completion": "c", "label": written}).responses[0].label is meant
@@ -175,10 +183,18 @@ def test_kto_labels(one, written: Any, meant: bool) -> None:
 
 @pytest.mark.parametrize(
     ("columns", "verdicts"),
-    [(("response_a", "response_b", "winner"), ("a", "model_b", "tie")), (("response_0", "response_1", "preferred"), (0, 1, -1))],
+    [
+        (("response_a", "response_b", "winner"), ("a", "model_b", "tie")),
+        (("response_0", "response_1", "preferred"), (0, 1, -1)),
+    ],
 )
-def test_two_responses_and_the_name_or_number_of_the_better_one(one, columns: tuple[str, ...], verdicts: tuple[Any, ...]) -> None:
-    found = [one({"prompt": "p"} | dict(zip(columns, ("x", "y", verdict), strict=True))).comparisons[0].outcome for verdict in verdicts]
+def test_two_responses_and_the_name_or_number_of_the_better_one(
+    one, columns: tuple[str, ...], verdicts: tuple[Any, ...]
+) -> None:
+    found = [
+        one({"prompt": "p"} | dict(zip(columns, ("x", "y", verdict), strict=True))).comparisons[0].outcome
+        for verdict in verdicts
+    ]
     assert found == [1.0, 0.0, 0.5]
 
 
@@ -225,7 +241,9 @@ def test_paddlenlp_multi_turn_decodes_to_the_dialogue(one) -> None:
     """PaddleNLP's own reader put the last src in again and lost its place in tgt."""
     row = {"src": ["u1", "u2", "u3"], "tgt": ["a1", "a2"], "response": ["good", "bad"], "sort": [1, 0]}
     example = one(row)
-    spoken = " / ".join(f"{turn.role[0].upper()} {turn.content}" for turn in (*example.prompt, A(example.responses[0].text)))
+    spoken = " / ".join(
+        f"{turn.role[0].upper()} {turn.content}" for turn in (*example.prompt, A(example.responses[0].text))
+    )
     assert spoken == "U u1 / A a1 / U u2 / A a2 / U u3 / A good"
     sft = one({"src": ["u1", "u2", "u3"], "tgt": ["a1", "a2", "a3"]})
     assert (*sft.prompt, A(sft.responses[0].text)) == (U("u1"), A("a1"), U("u2"), A("a2"), U("u3"), A("a3"))
@@ -320,7 +338,10 @@ def test_question_answer(one) -> None:
         ({"responses": [{"text": "a", "score": float("inf")}]}, "bad_score"),
         ({"responses": [{"text": "a", "spans": [{"start": 0, "end": 2, "attribute": "x", "value": 1}]}]}, "bad_span"),
         ({"comparisons": [{"first": 0, "second": 1}]}, "bad_comparison"),
-        ({"responses": [{"text": "a"}, {"text": "b"}], "comparisons": [{"first": 0, "second": 1, "outcome": 2}]}, "bad_comparison"),
+        (
+            {"responses": [{"text": "a"}, {"text": "b"}], "comparisons": [{"first": 0, "second": 1, "outcome": 2}]},
+            "bad_comparison",
+        ),
         ({"responses": [{"text": ""}]}, "empty_response"),
         ({"prompt": [{"role": "user"}]}, "missing_field"),
     ],
@@ -341,7 +362,9 @@ def test_strict_pairs_of_a_ranking(one) -> None:
 
 def test_strict_pairs_of_comparisons_average_annotators() -> None:
     base = {"prompt": "p", "responses": ()}
-    judged = Example(**base, comparisons=(Comparison(0, 1, 1.0), Comparison(1, 0, 1.0), Comparison(2, 1, 0.0), Comparison(1, 2, 0.5)))
+    judged = Example(
+        **base, comparisons=(Comparison(0, 1, 1.0), Comparison(1, 0, 1.0), Comparison(2, 1, 0.0), Comparison(1, 2, 0.5))
+    )
     assert strict_pairs(judged) == [(1, 2)]
 
 
@@ -363,7 +386,11 @@ def rows(path: Path, *lines: dict) -> Path:
         ({"prompt": [{"role": "user", "content": "Hi"}]}, USER, "prompts"),
         ({"prompt": "\n\nHuman: Hi\n\nAssistant:"}, USER, "prompts"),
         ({"messages": [{"role": "user", "content": "Hi"}]}, USER, "prompts-messages"),
-        ({"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Yo"}]}, USER, "prompts-messages"),
+        (
+            {"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Yo"}]},
+            USER,
+            "prompts-messages",
+        ),
         ({"instruction": "Hi"}, USER, "prompts-alpaca"),
         ({"question": "Hi"}, USER, "prompts-question"),
         ({"chosen": "\n\nHuman: Hi\n\nAssistant: a", "rejected": "\n\nHuman: Hi\n\nAssistant: b"}, USER, "hh"),
@@ -383,7 +410,9 @@ def test_a_known_answer_is_kept_and_a_prompt_is_there_once(tmp_path: Path) -> No
     assert one.reference_answer == "2"
     own = read_prompts(rows(tmp_path / "b.jsonl", {"prompt": "Hi", "reference_answer": "Yo", "level": 3})).examples[0]
     assert own.reference_answer == "Yo" and own.meta == {"level": 3}
-    disliked = read_prompts(rows(tmp_path / "c.jsonl", {"prompt": "Hi", "completion": "bad", "label": False})).examples[0]
+    disliked = read_prompts(rows(tmp_path / "c.jsonl", {"prompt": "Hi", "completion": "bad", "label": False})).examples[
+        0
+    ]
     assert disliked.reference_answer is None
 
 
@@ -399,7 +428,9 @@ def test_an_empty_reply_is_no_fault_of_a_prompt_but_an_empty_prompt_is(tmp_path:
 
 def test_ids_of_prompts_do_not_hang_on_responses(tmp_path: Path) -> None:
     bare = read_prompts(rows(tmp_path / "a.jsonl", {"prompt": "Hi"})).examples[0]
-    with_responses = read_prompts(rows(tmp_path / "b.jsonl", {"prompt": "Hi", "responses": ["a", "b"], "scores": [1, 2]})).examples[0]
+    with_responses = read_prompts(
+        rows(tmp_path / "b.jsonl", {"prompt": "Hi", "responses": ["a", "b"], "scores": [1, 2]})
+    ).examples[0]
     assert bare.id == with_responses.id
 
 
@@ -413,7 +444,9 @@ def test_rows_with_the_same_prompt_count_each_where_their_columns_are_read(tmp_p
     assert len(read_prompts(pairs, every_row=True).examples) == 1
 
 
-@pytest.mark.parametrize("value", [["a", "b"], [{"role": "assistant", "content": "a"}, {"role": "assistant", "content": "b"}], []])
+@pytest.mark.parametrize(
+    "value", [["a", "b"], [{"role": "assistant", "content": "a"}, {"role": "assistant", "content": "b"}], []]
+)
 def test_a_response_is_one_text_or_one_turn(value: list[Any]) -> None:
     with pytest.raises(RowError) as refused:
         response_of(value)

@@ -30,7 +30,9 @@ text = st.text(st.characters(exclude_categories=["Cs"]), max_size=30)
 words = text.filter(str.strip)
 number = st.floats(allow_nan=False, allow_infinity=False)
 json_value = st.recursive(
-    st.none() | st.booleans() | st.integers() | number | text, lambda of: st.lists(of) | st.dictionaries(text, of), max_leaves=5
+    st.none() | st.booleans() | st.integers() | number | text,
+    lambda of: st.lists(of) | st.dictionaries(text, of),
+    max_leaves=5,
 )
 meta = st.dictionaries(text, json_value, max_size=3)
 steps = st.lists(st.builds(StepLabel, text, st.none() | number), max_size=3).map(tuple)
@@ -40,7 +42,11 @@ steps = st.lists(st.builds(StepLabel, text, st.none() | number), max_size=3).map
 def responses(draw) -> Response:
     body = draw(words)
     ends = st.lists(st.integers(0, len(body)), min_size=2, max_size=2).map(sorted)
-    spans = draw(st.lists(st.builds(lambda at, name, value: SpanLabel(at[0], at[1], name, value), ends, text, number), max_size=2))
+    spans = draw(
+        st.lists(
+            st.builds(lambda at, name, value: SpanLabel(at[0], at[1], name, value), ends, text, number), max_size=2
+        )
+    )
     return Response(
         body,
         score=draw(st.none() | number | st.dictionaries(text, number, max_size=3)),
@@ -55,7 +61,9 @@ def responses(draw) -> Response:
 
 @st.composite
 def examples(draw) -> Example:
-    turns = st.lists(st.builds(Message, st.sampled_from(["system", "user", "assistant", "tool"]), words), min_size=1, max_size=4).map(tuple)
+    turns = st.lists(
+        st.builds(Message, st.sampled_from(["system", "user", "assistant", "tool"]), words), min_size=1, max_size=4
+    ).map(tuple)
     plain = words.filter(lambda value: not value.startswith(("\n\nHuman:", "## Human:", "<|prompter|>")))
     found = draw(st.lists(responses(), min_size=1, max_size=4))
     several = len(found) > 1
@@ -80,7 +88,9 @@ def examples(draw) -> Example:
 
 
 @given(st.lists(examples(), min_size=1, max_size=3), st.sampled_from([".jsonl", ".json", ".jsonl.gz"]))
-def test_own_format_carries_every_field(tmp_path_factory: pytest.TempPathFactory, records: list[Example], ending: str) -> None:
+def test_own_format_carries_every_field(
+    tmp_path_factory: pytest.TempPathFactory, records: list[Example], ending: str
+) -> None:
     path = tmp_path_factory.mktemp("own") / f"a{ending}"
     written = write(records, path)
     assert (written.rows, written.left_out, written.lost) == (len(records), {}, {})
@@ -90,7 +100,8 @@ def test_own_format_carries_every_field(tmp_path_factory: pytest.TempPathFactory
 
 
 @pytest.mark.parametrize(
-    "name", ["hh/helpful_base_train.jsonl.gz", "webgpt/comparisons.jsonl", "gsm8k/test.jsonl", "dsp/domain_specific.jsonl"]
+    "name",
+    ["hh/helpful_base_train.jsonl.gz", "webgpt/comparisons.jsonl", "gsm8k/test.jsonl", "dsp/domain_specific.jsonl"],
 )
 def test_own_format_carries_real_files(shared_data: Path, tmp_path: Path, name: str) -> None:
     first = read(shared_data / name, on_error="skip").examples
@@ -107,13 +118,17 @@ def test_pairs_come_back_as_they_were(target: str, tmp_path: Path) -> None:
     first = read("sample:hh_pairs").examples
     written = write(first, tmp_path / "a.jsonl", target)
     assert (written.rows, written.examples, written.left_out, written.lost) == (200, 200, {}, {})
-    assert [replace(one, where="") for one in read(tmp_path / "a.jsonl").examples] == [replace(one, where="") for one in first]
+    assert [replace(one, where="") for one in read(tmp_path / "a.jsonl").examples] == [
+        replace(one, where="") for one in first
+    ]
 
 
 def test_kwise_comes_back_as_it_was(tmp_path: Path) -> None:
     first = read("sample:kwise").examples
     write(first, tmp_path / "a.jsonl", "kwise")
-    assert [replace(one, where="") for one in read(tmp_path / "a.jsonl").examples] == [replace(one, where="") for one in first]
+    assert [replace(one, where="") for one in read(tmp_path / "a.jsonl").examples] == [
+        replace(one, where="") for one in first
+    ]
 
 
 @pytest.mark.parametrize("target", ["trl", "sharegpt", "alpaca"])
@@ -165,14 +180,28 @@ def test_what_a_target_cannot_carry_is_named(tmp_path: Path) -> None:
         ("alpaca", Example((U("q"), A("r")), PAIR), "whose turns are not user, assistant"),
         ("hh", Example((Message("system", "s"), U("q")), PAIR), "with a system or tool turn"),
         ("hh", Example((U("q\n\nAssistant: no"),), PAIR), "whose text would change"),
-        ("hh", Example((U("q"),), (Response("a\n\nHuman: b"), Response("c", score=1))), "without a better and a worse response"),
-        ("hh", Example((U("q"),), (Response("a\n\nHuman: b", rank=1), Response("c", rank=2))), "whose text would change"),
-        ("trl", Example((U("q"),), (Response("x", score=1), Response("y", score=1))), "without a better and a worse response"),
+        (
+            "hh",
+            Example((U("q"),), (Response("a\n\nHuman: b"), Response("c", score=1))),
+            "without a better and a worse response",
+        ),
+        (
+            "hh",
+            Example((U("q"),), (Response("a\n\nHuman: b", rank=1), Response("c", rank=2))),
+            "whose text would change",
+        ),
+        (
+            "trl",
+            Example((U("q"),), (Response("x", score=1), Response("y", score=1))),
+            "without a better and a worse response",
+        ),
         ("trl", Example("plain", PAIR), "with a plain prompt among conversations"),
         ("kwise", Example((U("q"),), PAIR), "without one score for every response"),
     ],
 )
-def test_records_a_target_has_no_place_for_are_left_out_by_name(target: str, record: Example, why: str, tmp_path: Path) -> None:
+def test_records_a_target_has_no_place_for_are_left_out_by_name(
+    target: str, record: Example, why: str, tmp_path: Path
+) -> None:
     scored = (Response("x", score=1.0, rank=1), Response("y", score=0.0, rank=2))
     fine = Example((U("fine"),), scored)
     written = write([record, fine], tmp_path / "a.jsonl", target)
@@ -226,7 +255,9 @@ def test_trl_takes_what_we_write_and_agrees_on_the_prompt(tmp_path: Path) -> Non
     trl = pytest.importorskip("trl.data_utils")
     records = read("sample:hh_pairs").examples
     write(records, tmp_path / "a.jsonl", "trl")
-    loaded = datasets.load_dataset("json", data_files=str(tmp_path / "a.jsonl"), split="train", cache_dir=str(tmp_path / "cache"))
+    loaded = datasets.load_dataset(
+        "json", data_files=str(tmp_path / "a.jsonl"), split="train", cache_dir=str(tmp_path / "cache")
+    )
     assert len(loaded) == 200 and set(loaded.column_names) == {"prompt", "chosen", "rejected", "source"}
     implicit = []
     for row, record in zip(loaded, records, strict=True):

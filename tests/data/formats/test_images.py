@@ -62,13 +62,28 @@ def test_the_forms_of_other_tools(tmp_path: Path, row: dict[str, Any], content: 
 @pytest.mark.parametrize(
     ("row", "said"),
     [
-        ({"prompt": ASK, "completion": "Hi", "images": ["https://example.org/a.png"]}, "example.org/a.png is on the network"),
+        (
+            {"prompt": ASK, "completion": "Hi", "images": ["https://example.org/a.png"]},
+            "example.org/a.png is on the network",
+        ),
         ({"prompt": ASK, "completion": "Hi", "images": ["c.png"]}, "there is no file c.png"),
         ({"prompt": f"<image>{ASK}", "completion": "Hi", "images": ["a.png", "b.png"]}, "2 images and 1 places"),
-        ({"prompt": f"<image>{ASK}<image>", "completion": "Hi", "images": ["a.png"]}, "2 places for images and 1 images"),
-        ({"messages": [user("<image>a"), ANSWER, user("<image>b"), ANSWER], "images": ["a.png"]}, "1 places for images and 0 images"),
-        ({"messages": [user([PART, {"type": "text", "text": "<image>"}]), ANSWER], "images": ["a.png"]}, "1 images and 2 places"),
-        ({"messages": [user(ASK), {"role": "assistant", "content": [{**PART, "path": "a.png"}]}]}, "a response has an image"),
+        (
+            {"prompt": f"<image>{ASK}<image>", "completion": "Hi", "images": ["a.png"]},
+            "2 places for images and 1 images",
+        ),
+        (
+            {"messages": [user("<image>a"), ANSWER, user("<image>b"), ANSWER], "images": ["a.png"]},
+            "1 places for images and 0 images",
+        ),
+        (
+            {"messages": [user([PART, {"type": "text", "text": "<image>"}]), ANSWER], "images": ["a.png"]},
+            "1 images and 2 places",
+        ),
+        (
+            {"messages": [user(ASK), {"role": "assistant", "content": [{**PART, "path": "a.png"}]}]},
+            "a response has an image",
+        ),
         ({"prompt": ASK, "completion": "Hi", "images": [3]}, "it is a int"),
         ({"prompt": ASK, "completion": "Hi", "videos": ["a.mp4"]}, "video or sound"),
     ],
@@ -85,7 +100,11 @@ def test_images_of_datasets_and_pillow(tmp_path: Path) -> None:
     rows = datasets.Dataset.from_dict(
         {"images": [[image]], "prompt": [ASK], "completion": ["Hi"]},
         features=datasets.Features(
-            {"images": datasets.List(datasets.Image()), "prompt": datasets.Value("string"), "completion": datasets.Value("string")}
+            {
+                "images": datasets.List(datasets.Image()),
+                "prompt": datasets.Value("string"),
+                "completion": datasets.Value("string"),
+            }
         ),
     )
     rows.to_parquet(tmp_path / "a.parquet")

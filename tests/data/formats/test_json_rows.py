@@ -18,7 +18,10 @@ from tests.data.formats.shown import records
 SYSTEM, ASK = {"role": "system", "content": "Be kind."}, {"role": "user", "content": "Hi?"}
 HELLO = {"role": "assistant", "content": "Hello!"}
 HI, WHO = {"question": "Hi?", "answer": "Hello!"}, {"question": "Who?", "answer": "A model."}
-PAIRS = [{"prompt": "Hi?", "chosen": "Hello!", "rejected": "Go."}, {"prompt": "Who?", "chosen": "A model.", "rejected": "You."}]
+PAIRS = [
+    {"prompt": "Hi?", "chosen": "Hello!", "rejected": "Go."},
+    {"prompt": "Who?", "chosen": "A model.", "rejected": "You."},
+]
 OPTIONS = [{"id": "x", "text": "Hello!"}, {"id": "y", "text": "Go."}, {"id": "z", "text": "Hey."}]
 PRODIGY = {"_input_hash": 1, "_task_hash": 2, "_annotator_id": "ann"}
 
@@ -182,7 +185,12 @@ def test_the_export_of_chatgpt(tmp_path: Path) -> None:
     """Of several answers to a question the one counts that was seen last, and nothing after a picture or a tool."""
 
     def node(parent: str, role: str, *parts: Any, kind: str = "text", **about: Any) -> dict[str, Any]:
-        message = {"author": {"role": role}, "content": {"content_type": kind, "parts": [*parts]}, "recipient": "all", **about}
+        message = {
+            "author": {"role": role},
+            "content": {"content_type": kind, "parts": [*parts]},
+            "recipient": "all",
+            **about,
+        }
         return {"message": message, "parent": parent, "children": []}
 
     tree = {
@@ -204,19 +212,30 @@ def test_the_export_of_chatgpt(tmp_path: Path) -> None:
 
 
 def test_the_single_messages_of_open_assistant(tmp_path: Path) -> None:
-    turns = [("a", None, "prompter", "Hi?", None), ("b", "a", "assistant", "Go.", 1), ("c", "a", "assistant", "Hello!", 0)]
+    turns = [
+        ("a", None, "prompter", "Hi?", None),
+        ("b", "a", "assistant", "Go.", 1),
+        ("c", "a", "assistant", "Hello!", 0),
+    ]
     turns += [("d", "c", "prompter", "Who?", None), ("e", "d", "assistant", "A model.", 0)]
     names = ("message_id", "parent_id", "role", "text", "rank")
-    assert records(tmp_path, [{**dict(zip(names, turn)), "message_tree_id": "a", "deleted": False} for turn in turns]) == [
-        "Hi?: Go. #2 | Hello! #1"
-    ]
+    assert records(
+        tmp_path, [{**dict(zip(names, turn)), "message_tree_id": "a", "deleted": False} for turn in turns]
+    ) == ["Hi?: Go. #2 | Hello! #1"]
 
 
 @pytest.mark.parametrize(("column", "values"), [("answer", "AB"), ("label", "AB"), ("label", ("first", "second"))])
-def test_a_response_that_is_only_named_is_not_the_better_one(tmp_path: Path, column: str, values: tuple[str, str]) -> None:
-    rows = [{"question": "2+2? A) 4 B) 5", column: value, "response_a": "It is 4.", "response_b": "It is 5."} for value in values]
+def test_a_response_that_is_only_named_is_not_the_better_one(
+    tmp_path: Path, column: str, values: tuple[str, str]
+) -> None:
+    rows = [
+        {"question": "2+2? A) 4 B) 5", column: value, "response_a": "It is 4.", "response_b": "It is 5."}
+        for value in values
+    ]
     assert not any(">" in one for one in records(tmp_path, rows))
-    assert any(f"--columns '{{winner: {column}}}'" in question for question in read(tmp_path / "rows.json").account.questions)
+    assert any(
+        f"--columns '{{winner: {column}}}'" in question for question in read(tmp_path / "rows.json").account.questions
+    )
 
 
 def test_prompts_that_end_with_a_time_are_no_chat(tmp_path: Path) -> None:
@@ -233,7 +252,13 @@ def test_columns_with_messages_or_of_one_record_are_no_rows(tmp_path: Path) -> N
 
 
 def test_columns_as_llama_factory_describes_them(tmp_path: Path) -> None:
-    described = {"mine": {"file_name": "rows.json", "ranking": True, "columns": {"prompt": "ask", "chosen": "plus", "rejected": "minus"}}}
+    described = {
+        "mine": {
+            "file_name": "rows.json",
+            "ranking": True,
+            "columns": {"prompt": "ask", "chosen": "plus", "rejected": "minus"},
+        }
+    }
     (tmp_path / "dataset_info.json").write_text(json.dumps(described))
     assert records(tmp_path, [{"ask": "Hi?", "plus": "Hello!", "minus": "Go."}]) == ["Hi?: Hello! #1 | Go. #2"]
 
@@ -241,7 +266,9 @@ def test_columns_as_llama_factory_describes_them(tmp_path: Path) -> None:
 def test_files_that_answer_the_same_prompts_are_models(tmp_path: Path) -> None:
     def write(name: str, *prompts: str) -> Path:
         (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text("".join(json.dumps({"prompt": one, "response": f"{name}: yes"}) + "\n" for one in prompts))
+        (tmp_path / name).write_text(
+            "".join(json.dumps({"prompt": one, "response": f"{name}: yes"}) + "\n" for one in prompts)
+        )
         return tmp_path / name
 
     ours, llama = write("ours.jsonl", "a", "b", "c"), write("llama-3.1.jsonl", "c", "b", "a")

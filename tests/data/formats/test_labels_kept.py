@@ -109,11 +109,15 @@ def test_a_bad_turn_is_never_imitated(tmp_path: Path, fields: dict[str, Any], op
     turns = [user("1?"), assistant("One."), user("2?"), assistant("Five.", **fields), user("3?"), assistant("Three.")]
     path = save(tmp_path / "log.jsonl", [*plain, {"messages": turns}])
     assert sft_targets(path, **options)[25:] == ["One.", "Three."]
-    assert "Conversations with rated answers: 1." in notices(path, **options) and "not used" not in notices(path, **options)
+    assert "Conversations with rated answers: 1." in notices(path, **options) and "not used" not in notices(
+        path, **options
+    )
 
 
 def test_a_turn_without_either_thumb_is_unrated(tmp_path: Path) -> None:
-    assert records(tmp_path, [{"messages": [user("Hi?"), assistant("Hello.", thumbs_up=False, thumbs_down=False)]}]) == ["Hi?: Hello."]
+    assert records(
+        tmp_path, [{"messages": [user("Hi?"), assistant("Hello.", thumbs_up=False, thumbs_down=False)]}]
+    ) == ["Hi?: Hello."]
 
 
 def test_a_positive_label_of_the_row_does_not_hide_that_of_a_turn(tmp_path: Path) -> None:
@@ -132,9 +136,15 @@ def test_a_limit_holds_where_a_row_gives_several_records(tmp_path: Path) -> None
     [
         ({"messages": [user("Hi?"), assistant("Go."), user("Rude!", feedback="down")]}, "messages.feedback"),
         ({"messages": [user("Hi?"), assistant("Go.", toxic=True)]}, "messages.toxic"),
-        ({"messages": [user("Hi?"), assistant("Go.", label=False), user("And?")], "response": "Bye."}, "messages.label"),
+        (
+            {"messages": [user("Hi?"), assistant("Go.", label=False), user("And?")], "response": "Bye."},
+            "messages.label",
+        ),
         ({"prompt": "Hi?", "completion": "Go.", "faithfulness": [1, 2, 1]}, "faithfulness"),
-        ({"prompt": {"text": "Hi?", "replies": [{"text": "Go.", "replies": [{"replies": [{"rank": 0}]}]}]}}, "prompt.replies.replies.rank"),
+        (
+            {"prompt": {"text": "Hi?", "replies": [{"text": "Go.", "replies": [{"replies": [{"rank": 0}]}]}]}},
+            "prompt.replies.replies.rank",
+        ),
     ],
 )
 def test_labels_that_are_not_read_are_named(tmp_path: Path, row: dict[str, Any], name: str) -> None:
@@ -142,7 +152,10 @@ def test_labels_that_are_not_read_are_named(tmp_path: Path, row: dict[str, Any],
 
 
 def test_the_option_for_a_nested_label_works(tmp_path: Path) -> None:
-    rows = [{"prompt": "Hi?", "completion": "Go.", "meta": {"thumbs": "down"}}, {"prompt": "Hi?", "completion": "Hello."}]
+    rows = [
+        {"prompt": "Hi?", "completion": "Go.", "meta": {"thumbs": "down"}},
+        {"prompt": "Hi?", "completion": "Hello."},
+    ]
     assert "--columns '{label: meta.thumbs}'" in notices(save(tmp_path / "rows.jsonl", rows))
     assert records(tmp_path, rows, columns={"label": "meta.thumbs"}) == ["Hi?: Go. -", "Hi?: Hello."]
     assert "not used" not in notices(tmp_path / "rows.jsonl", columns={"label": "meta.thumbs"})
@@ -150,7 +163,10 @@ def test_the_option_for_a_nested_label_works(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("column", ["label", "thumbs", "feedback"])
 def test_minus_one_is_a_negative_label(tmp_path: Path, column: str) -> None:
-    assert records(tmp_path, f"prompt,response,{column}\nHi?,Hello.,1\nBye?,Go.,-1\n") == ["Hi?: Hello. +", "Bye?: Go. -"]
+    assert records(tmp_path, f"prompt,response,{column}\nHi?,Hello.,1\nBye?,Go.,-1\n") == [
+        "Hi?: Hello. +",
+        "Bye?: Go. -",
+    ]
 
 
 def test_a_column_that_is_filled_late_is_read(tmp_path: Path) -> None:
@@ -163,7 +179,12 @@ def test_a_column_that_is_filled_late_is_read(tmp_path: Path) -> None:
     "fields",
     [
         {"responses": ["Go.", "Hello."], "labels": [False, True], "models": ["a", "b"]},
-        {"answers": [{"text": "Go.", "model": "a", "correct": False}, {"text": "Hello.", "model": "b", "correct": True}]},
+        {
+            "answers": [
+                {"text": "Go.", "model": "a", "correct": False},
+                {"text": "Hello.", "model": "b", "correct": True},
+            ]
+        },
     ],
 )
 def test_responses_in_a_list_keep_their_labels(tmp_path: Path, fields: dict[str, Any]) -> None:
@@ -176,12 +197,20 @@ def test_one_unranked_row_does_not_dissolve_the_rankings(tmp_path: Path) -> None
 
 
 def test_the_reference_answer_is_the_response_with_the_highest_score(tmp_path: Path) -> None:
-    path = save(tmp_path / "rows.jsonl", [{"prompt": "2+2?", "response": text, "rating": n} for text, n in (("5", 1), ("4", 5))])
+    path = save(
+        tmp_path / "rows.jsonl", [{"prompt": "2+2?", "response": text, "rating": n} for text, n in (("5", 1), ("4", 5))]
+    )
     assert [example.reference_answer for example in read(path, prompts=True).examples] == ["4"]
 
 
 def test_columns_that_describe_a_response_are_no_responses(tmp_path: Path) -> None:
-    row = {"prompt": "Hi?", "response_0": "Go.", "response_1": "Hello.", "response_0_source": "alpaca", "response_1_tags": {"rude": False}}
+    row = {
+        "prompt": "Hi?",
+        "response_0": "Go.",
+        "response_1": "Hello.",
+        "response_0_source": "alpaca",
+        "response_1_tags": {"rude": False},
+    }
     row |= {"better_response_id": 0, "safer_response_id": 1}
     assert records(tmp_path, [row], columns={"winner": "safer_response_id"}) == ["Hi?: Go. | Hello. (b>a)"]
 
@@ -226,7 +255,10 @@ def test_splits_that_datasets_saved_are_kept_apart(tmp_path: Path) -> None:
 
 def test_other_files_are_read_together_or_by_name(tmp_path: Path) -> None:
     save_splits(tmp_path, "train_code.jsonl", "train_math.jsonl")
-    assert (texts(tmp_path), texts(f"{tmp_path}:train_math")) == (["train_code.jsonl", "train_math.jsonl"], ["train_math.jsonl"])
+    assert (texts(tmp_path), texts(f"{tmp_path}:train_math")) == (
+        ["train_code.jsonl", "train_math.jsonl"],
+        ["train_math.jsonl"],
+    )
 
 
 # --- writers
@@ -237,7 +269,9 @@ def scored(*rows: tuple[str, str, float | None]) -> list[Example]:
 
 
 def test_unrated_and_lone_rows_do_not_turn_pairs_into_completions(tmp_path: Path) -> None:
-    rows = scored(("a?", "Bad.", 1), ("b?", "New.", None), ("a?", "Good.", 4), ("a?", "Other.", None), ("c?", "Alone.", 2))
+    rows = scored(
+        ("a?", "Bad.", 1), ("b?", "New.", None), ("a?", "Good.", 4), ("a?", "Other.", None), ("c?", "Alone.", 2)
+    )
     written = write(rows, tmp_path / "out.jsonl", "trl")
     assert [(row["chosen"], row["rejected"]) for row in load(tmp_path / "out.jsonl")] == [("Good.", "Bad.")]
     assert written.left_out == {"without a better and a worse response": 3}
@@ -259,7 +293,10 @@ def test_every_target_writes_a_negative_label(tmp_path: Path, target: str) -> No
 
 
 def test_convert_names_unused_columns_and_unpaired_labels(tmp_path: Path) -> None:
-    rows = [{"query": "Hi?", "responses": ["Go.", "Hello."], "labels": labels, "clarity": [1, 2]} for labels in ([0, 1], [0, 0])]
+    rows = [
+        {"query": "Hi?", "responses": ["Go.", "Hello."], "labels": labels, "clarity": [1, 2]}
+        for labels in ([0, 1], [0, 0])
+    ]
     arguments = ["convert", str(save(tmp_path / "in.jsonl", rows)), str(tmp_path / "out.jsonl"), "--to", "trl"]
     output = CliRunner().invoke(app, arguments).output
     assert "not used: clarity" in output and "in no pair: 2. Use --unpaired" in output
@@ -279,7 +316,9 @@ def test_saving_from_python_warns_about_what_is_lost(tmp_path: Path) -> None:
 def sft_advice(examples: list[Example], **settings: Any) -> str | None:
     method = methods.METHODS["sft"]
     options = method.options(**settings)
-    return method.loss.advise([method.loss.select_responses(_untokenised(example), options) for example in examples], options)
+    return method.loss.advise(
+        [method.loss.select_responses(_untokenised(example), options) for example in examples], options
+    )
 
 
 def test_sft_warns_if_it_ignores_scores() -> None:
@@ -296,7 +335,9 @@ LEGACY_ROWS = {
     "messages": [{"chat": CHAT}],
     "trl-unpaired": [{"prompt": "Hi?", "completion": text, "label": -1} for text in ("Go.", 7)],
     "kwise": [{"query": "Hi?", "responses": ["Go.", "Hello."], "labels": [False, True]}],
-    "trl-completion": [{"prompt": "Hi?", "completion": text, "rank": rank} for text, rank in (("Go.", 2), ("Hello.", 1), ("Hm.", None))],
+    "trl-completion": [
+        {"prompt": "Hi?", "completion": text, "rank": rank} for text, rank in (("Go.", 2), ("Hello.", 1), ("Hm.", None))
+    ],
 }
 LEGACY_RECORDS = {
     "messages": ["Capital of Peru? / Cusco. / Of Chile?: Santiago."],
@@ -308,17 +349,31 @@ LEGACY_RECORDS = {
 
 def legacy_reading(path: Path, form: str, **changes: Any) -> dict[str, Any]:
     """`read_as` as a release without revisions stored it."""
-    reading = {"format": form, "columns": {}, "given": False, "lists": [], "judgements": {}, "scales": {}, "models": {}, "joined": False}
+    reading = {
+        "format": form,
+        "columns": {},
+        "given": False,
+        "lists": [],
+        "judgements": {},
+        "scales": {},
+        "models": {},
+        "joined": False,
+    }
     return {str(path): {"reading": reading | changes, "records": ""}}
 
 
 @pytest.mark.parametrize("form", LEGACY_ROWS)
 def test_a_run_of_an_earlier_release_keeps_its_records(tmp_path: Path, form: str) -> None:
     path = save(tmp_path / "rows.jsonl", LEGACY_ROWS[form])
-    changes = {"messages": {"columns": {"messages": "chat.messages"}}, "trl-unpaired": {"judgements": {"label": "label"}}}.get(form, {})
+    changes = {
+        "messages": {"columns": {"messages": "chat.messages"}},
+        "trl-unpaired": {"judgements": {"label": "label"}},
+    }.get(form, {})
     resumed = read(path, on_error="skip", read_as=legacy_reading(path, form, **changes))
     assert [*map(shown, resumed.examples)] == LEGACY_RECORDS[form]
-    assert read(path, on_error="skip", read_as=resumed.read_as).examples == resumed.examples, "also when it resumes a second time"
+    assert read(path, on_error="skip", read_as=resumed.read_as).examples == resumed.examples, (
+        "also when it resumes a second time"
+    )
     assert [*map(shown, read(path).examples)] != LEGACY_RECORDS[form]
     assert form == "trl-completion" or "restart=true" in "".join(resumed.account.questions)
 
@@ -326,5 +381,9 @@ def test_a_run_of_an_earlier_release_keeps_its_records(tmp_path: Path, form: str
 def test_a_run_of_an_earlier_release_keeps_its_mixed_splits(tmp_path: Path) -> None:
     names = ["train_a-00000-of-00001.jsonl", "train_b-00000-of-00001.jsonl"]
     save_splits(tmp_path, *names)
-    assert texts(tmp_path, read_as=legacy_reading(tmp_path / names[0], "trl-completion")) == names == texts(tmp_path, revision=1)
+    assert (
+        texts(tmp_path, read_as=legacy_reading(tmp_path / names[0], "trl-completion"))
+        == names
+        == texts(tmp_path, revision=1)
+    )
     assert left_out(str(tmp_path)) == []

@@ -17,7 +17,11 @@ from preftune.data.records import Comparison, Example, Message, Response
 
 RECORDS = [
     Example(
-        (Message("user", "Sea?"),), (Response("Blue.", meta={"model": "a"}), Response("Wet.")), "one", (Comparison(0, 1),), where="item 1"
+        (Message("user", "Sea?"),),
+        (Response("Blue.", meta={"model": "a"}), Response("Wet.")),
+        "one",
+        (Comparison(0, 1),),
+        where="item 1",
     ),
     Example("\n\nHuman: as it was judged", (Response("Yes."),), where="item 2"),
 ]
@@ -39,10 +43,18 @@ def test_records_are_read_unchanged_but_for_their_place() -> None:
     assert read_prompts("shelf:top").examples[0].prompt == RECORDS[0].prompt
 
 
-def test_they_mix_with_files_and_their_hash_is_that_of_the_file_they_would_be(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_they_mix_with_files_and_their_hash_is_that_of_the_file_they_would_be(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write([replace(one, source="top") for one in RECORDS[:1]], tmp_path / "rows.jsonl")
     found = read(["shelf:top", tmp_path / "rows.jsonl"], limit=3)
     assert len(found.examples) == 3 and found.examples[0] == replace(found.examples[2], where=found.examples[0].where)
-    rows = [json.dumps(json.loads(line), sort_keys=True) + "\n" for line in (tmp_path / "rows.jsonl").read_text().splitlines()]
+    rows = [
+        json.dumps(json.loads(line), sort_keys=True) + "\n"
+        for line in (tmp_path / "rows.jsonl").read_text().splitlines()
+    ]
     monkeypatch.setattr(sys.modules[__name__], "RECORDS", RECORDS[:1])
-    assert read("shelf:top").sha256 == hashlib.sha256("".join(rows).encode() + f"|{len(''.join(rows))}|".encode()).hexdigest()
+    assert (
+        read("shelf:top").sha256
+        == hashlib.sha256("".join(rows).encode() + f"|{len(''.join(rows))}|".encode()).hexdigest()
+    )

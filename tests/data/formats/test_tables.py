@@ -48,10 +48,18 @@ SAME: dict[str, tuple[str, list[str], list[str]]] = {
     "the better column in other languages": (
         "{}\nHi,Hello!,Go away.",
         [
-            *("Frage,Gute Antwort,Schlechte Antwort", "Kundenanfrage,Bessere Antwort,Schlechtere Antwort", "指令,优选回答,劣选回答"),
+            *(
+                "Frage,Gute Antwort,Schlechte Antwort",
+                "Kundenanfrage,Bessere Antwort,Schlechtere Antwort",
+                "指令,优选回答,劣选回答",
+            ),
             *("问题,好的回答,差的回答", "用户提问,优质回答,劣质回答", "Question,Bonne réponse,Mauvaise réponse"),
             *("Pregunta,Respuesta buena,Respuesta mala", "Question,Preferred answer,Dispreferred answer"),
-            *("Customer message,Good reply,Bad reply", "Frage,Richtige Antwort,Falsche Antwort", "提示,好的回答,差的回答"),
+            *(
+                "Customer message,Good reply,Bad reply",
+                "Frage,Richtige Antwort,Falsche Antwort",
+                "提示,好的回答,差的回答",
+            ),
         ],
         [PAIR],
     ),
@@ -102,7 +110,12 @@ SAME: dict[str, tuple[str, list[str], list[str]]] = {
     ),
     "groups of an experiment, places and attributes are no votes of people": (
         "prompt,response_a,response_b,{},A,B",
-        ["group,variant\np,x,y", "Group,Variant\np,x,y", "first_half,second_half\np,x,y", "more helpful,more harmful\np,x,y"],
+        [
+            "group,variant\np,x,y",
+            "Group,Variant\np,x,y",
+            "first_half,second_half\np,x,y",
+            "more helpful,more harmful\np,x,y",
+        ],
         ["p: x | y"],
     ),
     "the score is the column that is called so": (
@@ -166,7 +179,11 @@ SAME: dict[str, tuple[str, list[str], list[str]]] = {
 
 @pytest.mark.parametrize(
     ("text", "expected"),
-    [pytest.param(text.replace("{}", one), lines, id=f"{name}: {one}"[:90]) for name, (text, each, lines) in SAME.items() for one in each],
+    [
+        pytest.param(text.replace("{}", one), lines, id=f"{name}: {one}"[:90])
+        for name, (text, each, lines) in SAME.items()
+        for one in each
+    ],
 )
 def test_many_ways_to_write_the_same_table(tmp_path: Path, text: str, expected: list[str]) -> None:
     assert records(tmp_path, text) == expected
@@ -278,7 +295,10 @@ def test_what_a_table_says(tmp_path: Path, text: str, expected: list[str]) -> No
         ("问题,回答A,回答B,更好的回答", ("回答A", "B", "平局")),
         ("Question,Réponse 1,Réponse 2,Meilleure", ("Réponse 1", "2", "égalité")),
         ("Prompt,Response A,Response B,Preference", ("A>B", "B >> A", "A=B")),
-        ("Prompt,Response A,Response B,Which is better?", ("A is much better", "Response B", "They are about the same")),
+        (
+            "Prompt,Response A,Response B,Which is better?",
+            ("A is much better", "Response B", "They are about the same"),
+        ),
         ("prompt,response_a,response_b,Which one do you prefer?", ("the first one", "the second one", "both")),
         ('prompt,response_a,response_b,"Which is better, A or B?"', ("A", "B", "tie")),
         ("prompt,response_a,response_b,better", ("much better: A", "slightly better: B", "tie")),
@@ -289,7 +309,10 @@ def test_what_a_table_says(tmp_path: Path, text: str, expected: list[str]) -> No
         ("User question,Bot A,Bot B,Which bot won?", ("A", "Bot B", "Tie")),
         ("Prompt,Response A,Response B,Result", ("A>B", "B>A", "A=B")),
         ("Prompt,Response A,Response B,Judgement", ("B is short. [[A]]", "A is rude. [[B]]", "Both greet. [[C]]")),
-        ("Input.prompt,Input.response_a,Input.response_b,Answer.choice", ("A", "response_b", "Both are equally good")),  # Mechanical Turk
+        (
+            "Input.prompt,Input.response_a,Input.response_b,Answer.choice",
+            ("A", "response_b", "Both are equally good"),
+        ),  # Mechanical Turk
         ("Prompt,Response A,Response B,Comparison", ("A is better", "B is slightly better", "about the same")),
         ("Frage,Antwort A,Antwort B,Bevorzugt", ("A", "Antwort B", "kein Unterschied")),
         ("質問,回答A,回答B,評価", ("Aが良い", "Bが良い", "同じ")),
@@ -307,19 +330,33 @@ def test_what_a_table_says(tmp_path: Path, text: str, expected: list[str]) -> No
 )
 def test_verdicts_in_the_words_of_people(tmp_path: Path, header: str, verdicts: tuple[str, ...]) -> None:
     records(tmp_path, "\n".join([header, *(f"p{n},x,y,{verdict}" for n, verdict in enumerate(verdicts))]))
-    assert [preferences(one) for one in read(tmp_path / "table.csv").examples] == [{(0, 1): 1.0}, {(0, 1): 0.0}, {(0, 1): 0.5}]
+    assert [preferences(one) for one in read(tmp_path / "table.csv").examples] == [
+        {(0, 1): 1.0},
+        {(0, 1): 0.0},
+        {(0, 1): 0.5},
+    ]
 
 
 @pytest.mark.parametrize(
     ("better", "worse"),
     [
-        *(("Good reply", "Old reply"), ("Preferred", "Other"), ("EDITED ANSWER", " original  answer"), ("Improved reply", "Reply")),
-        *(("Good answer (max. 50 words)", "Original answer (as it was)"), ('"Good answer\n(50 words)"', '"Old answer\n(50 words)"')),
+        *(
+            ("Good reply", "Old reply"),
+            ("Preferred", "Other"),
+            ("EDITED ANSWER", " original  answer"),
+            ("Improved reply", "Reply"),
+        ),
+        *(
+            ("Good answer (max. 50 words)", "Original answer (as it was)"),
+            ('"Good answer\n(50 words)"', '"Old answer\n(50 words)"'),
+        ),
         *(("Good", "Not good"), ("Approved", "Rejected"), ("human_edited_response", "model_response"), ("👍", "👎")),
         *(("修改后的回答", "原回答"), ("满意的回答", "不满意的回答")),
     ],
 )
-def test_the_better_column_is_the_one_that_people_call_so_wherever_it_stands(tmp_path: Path, better: str, worse: str) -> None:
+def test_the_better_column_is_the_one_that_people_call_so_wherever_it_stands(
+    tmp_path: Path, better: str, worse: str
+) -> None:
     for header, cells in ((f"{better},{worse}", "Hello!,Go away."), (f"{worse},{better}", "Go away.,Hello!")):
         assert records(tmp_path, f"Question,{header},Date\nHi,{cells},2026-01-02\n") == [PAIR]
 
@@ -426,12 +463,16 @@ def test_what_can_mean_two_things_is_refused_with_its_place(tmp_path: Path, text
     ["Friendly answer,Dry answer", "Good,Better", "New answer,Old answer", "Current reply,Proposed reply", "Neue Antwort,Alte Antwort",
         "原回答,新回答"],
 )  # fmt: skip
-def test_where_nothing_says_which_column_is_better_it_is_asked_with_the_options_that_say_it(tmp_path: Path, names: str) -> None:
+def test_where_nothing_says_which_column_is_better_it_is_asked_with_the_options_that_say_it(
+    tmp_path: Path, names: str
+) -> None:
     text = f"Question,{names}\nHi,Hello!,Go away.\n"
     assert ">" not in records(tmp_path, text)[0]
     (question,) = read(tmp_path / "table.csv").account.questions
     assert "Nothing says whether" in question
-    first, second = (records(tmp_path, text, columns=parse(one.partition("'")[0])) for one in question.split("--columns '")[1:])
+    first, second = (
+        records(tmp_path, text, columns=parse(one.partition("'")[0])) for one in question.split("--columns '")[1:]
+    )
     assert (first, second) == ([PAIR], ["Hi: Go away. #1 | Hello! #2"])
 
 
@@ -440,7 +481,10 @@ def test_where_nothing_says_which_column_is_better_it_is_asked_with_the_options_
     [
         ("Kysymys,Vastaus\nHi,Hello!", ["Hi: Hello!"]),  # an unknown language
         ("Context,Question,Answer\nThe shop opens at 9.,When?,At 9.", ["When?\nThe shop opens at 9.: At 9."]),
-        *((f"{column},question,answer\n1,a,b\n1,c,d", ["a / b / c: d"]) for column in ("conversation_id", "ticket_id", "case", "session")),
+        *(
+            (f"{column},question,answer\n1,a,b\n1,c,d", ["a / b / c: d"])
+            for column in ("conversation_id", "ticket_id", "case", "session")
+        ),
         ("case,user,assistant\nrefund,a,b\nrefund,c,d", ["a: b", "c: d"]),
         ("""run,inputs,outputs\n1,"{""question"": ""Hi""}","{""output"": ""Hello!""}\"""", ["Hi: Hello!"]),  # LangSmith
     ],
@@ -458,7 +502,9 @@ def test_the_option_for_a_log_takes_the_events_with_a_prompt(tmp_path: Path) -> 
     turns = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Hi"}]
     data = [{"prompt": turns, "sampled": ["Hello!"]}, {"correct": True, "expected": "Hello!"}]  # OpenAI's evals
     rows = [{"spec": {"name": "shop"}}, *({"event": number, "data": one} for number, one in enumerate(data))]
-    with pytest.raises(UserError, match=r"--columns '{prompt: data.prompt, completion: data.sampled.0}' --on-error skip"):
+    with pytest.raises(
+        UserError, match=r"--columns '{prompt: data.prompt, completion: data.sampled.0}' --on-error skip"
+    ):
         records(tmp_path, rows)
     option = {"prompt": "data.prompt", "completion": "data.sampled.0"}
     assert records(tmp_path, rows, columns=option, on_error="skip") == ["Be brief. / Hi: Hello!"]
@@ -485,7 +531,10 @@ def test_columns_that_the_user_names(tmp_path: Path, text: str, columns: dict[st
 def test_every_column_is_used_or_named(tmp_path: Path) -> None:
     records(tmp_path, "Customer question,Good answer,Bad answer,date,empty\nHi,Hello!,Go away.,2026-01-02,\n")
     found = read(tmp_path / "table.csv").account
-    assert str(found) == "Columns: prompt <- Customer question, chosen <- Good answer, rejected <- Bad answer; not used: date"
+    assert (
+        str(found)
+        == "Columns: prompt <- Customer question, chosen <- Good answer, rejected <- Bad answer; not used: date"
+    )
 
 
 def test_prompts_with_right_answers(tmp_path: Path) -> None:
@@ -504,7 +553,11 @@ def test_prompts_with_right_answers(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="unknown format with the columns How are you"):
         prompts("How are you?\nWho is it?\n")
     lines = ["Name three fruits, please.", "How are you?", 'Say "no", twice.']
-    assert prompts("\n".join(["prompt", *lines])) == prompts("\n".join(lines) + "\n\n", "a.txt") == [(line, None) for line in lines]
+    assert (
+        prompts("\n".join(["prompt", *lines]))
+        == prompts("\n".join(lines) + "\n\n", "a.txt")
+        == [(line, None) for line in lines]
+    )
     ((turns, _),) = prompts('question\n"One\ntwo\nthree\nfour\nfive"\n')
     assert turns[0].content == "One\ntwo\nthree\nfour\nfive"
 
@@ -512,25 +565,34 @@ def test_prompts_with_right_answers(tmp_path: Path) -> None:
 def test_an_empty_prompt_is_the_one_above_only_if_many_are(tmp_path: Path) -> None:
     records(tmp_path, "Prompt,Response\n" + "Hi,Hello!\n" * 9 + ",Bye.\n", on_error="skip")
     assert [row.reason for row in read(tmp_path / "table.csv", on_error="skip").dropped] == ["empty_prompt"]
-    assert records(tmp_path, "Prompt,Response,Rank\nHi,Hello!,1\n,Go away.,2\n,,\n", on_error="skip") == ["Hi: Hello! #1 | Go away. #2"]
+    assert records(tmp_path, "Prompt,Response,Rank\nHi,Hello!,1\n,Go away.,2\n,,\n", on_error="skip") == [
+        "Hi: Hello! #1 | Go away. #2"
+    ]
 
 
 def test_rows_that_cannot_be_read_are_named_and_left_out(tmp_path: Path) -> None:
     for text, expected, reason in (
         ("prompt,response,rating\np,x,５\nq,y,about 3\nr,z,4", ["p: x =5", "r: z =4"], "3 bad_score"),
-        ("conversation_id,role,message\n1,user,Hi?\n1,assistant,Hello!\n,assistant,Me.", ["Hi?: Hello!"], "4 missing_field"),
+        (
+            "conversation_id,role,message\n1,user,Hi?\n1,assistant,Hello!\n,assistant,Me.",
+            ["Hi?: Hello!"],
+            "4 missing_field",
+        ),
     ):
         assert records(tmp_path, text, on_error="skip") == expected
-        assert [str(row).partition("table.csv:")[2][: len(reason)] for row in read(tmp_path / "table.csv", on_error="skip").dropped] == [
-            reason
-        ]
+        assert [
+            str(row).partition("table.csv:")[2][: len(reason)]
+            for row in read(tmp_path / "table.csv", on_error="skip").dropped
+        ] == [reason]
 
 
 def test_lists_as_python_prints_them_are_lists_and_answers_in_json_are_text(tmp_path: Path) -> None:
     turns = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "It's me."}]
     for text in (str(turns), json.dumps(turns), str(turns).replace("}, {", "}\n {")):  # Python, JSON, NumPy
         assert records(tmp_path, 'messages\n"{}"\n'.format(text.replace('"', '""'))) == ["Hi: It's me."]
-    assert records(tmp_path, 'prompt,completion\nList them.,"[{""name"": ""Ann""}]"\n') == ['List them.: [{"name": "Ann"}]']
+    assert records(tmp_path, 'prompt,completion\nList them.,"[{""name"": ""Ann""}]"\n') == [
+        'List them.: [{"name": "Ann"}]'
+    ]
 
 
 @pytest.mark.parametrize(
@@ -558,7 +620,9 @@ def test_a_file_is_read_however_it_is_written_and_a_line_says_how(
 
 def test_a_few_broken_characters_are_named_and_not_guessed(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
-    path.write_bytes("Frage,Antwort\nWie?,Schön und groß\nWo?,Überall\nWer?,Jörg?\n".encode().replace("Jö".encode(), b"J\xf6"))
+    path.write_bytes(
+        "Frage,Antwort\nWie?,Schön und groß\nWo?,Überall\nWer?,Jörg?\n".encode().replace("Jö".encode(), b"J\xf6")
+    )
     found = read(path, on_error="skip")
     assert len(found.examples) == 2 and [str(row) for row in found.dropped] == [f"{path}:4 bad_utf8"]
 
@@ -584,7 +648,9 @@ def test_ratings_with_a_unit_or_a_thousand_are_numbers_if_all_are_written_alike(
     assert [one.responses[0].score for one in read(tmp_path / "table.csv").examples] == scores
 
 
-@pytest.mark.parametrize(("order", "choice"), [("order", "BA,first"), ("Shown first", "b,response 1"), ("swapped", "yes,left")])
+@pytest.mark.parametrize(
+    ("order", "choice"), [("order", "BA,first"), ("Shown first", "b,response 1"), ("swapped", "yes,left")]
+)
 def test_a_place_on_the_screen_is_refused_where_the_order_was_changed(tmp_path: Path, order: str, choice: str) -> None:
     with pytest.raises(UserError, match=r"the second was shown first.*write a, b or tie"):
         records(tmp_path, f"prompt,response_a,response_b,{order},choice\nHi?,Hello!,Go.,{choice}\n")
@@ -597,7 +663,9 @@ def test_a_place_on_the_screen_is_refused_where_the_order_was_changed(tmp_path: 
 
 def test_rows_with_one_turn_each_are_conversations_in_the_order_of_time(tmp_path: Path) -> None:
     rows = "2,Agent,Bye.,2026-01-03 10:05|1,Agent,Hello!,2026-01-02 09:01|2,Customer,Thanks,2026-01-03 10:05|1,Customer,Hi,2026-01-02 09:00"
-    found = records(tmp_path, f"Ticket ID,Sender,Message,Sent at|{rows}|2,Customer,Done?,2026-01-03 10:04".replace("|", "\n"))
+    found = records(
+        tmp_path, f"Ticket ID,Sender,Message,Sent at|{rows}|2,Customer,Done?,2026-01-03 10:04".replace("|", "\n")
+    )
     assert found == ["Done? / Thanks: Bye.", "Hi: Hello!"]
     assert "Those with the same 'Ticket ID' are one conversation" in read(tmp_path / "table.csv").account.questions[0]
 
@@ -627,17 +695,32 @@ def test_a_verdict_may_be_a_long_text(tmp_path: Path) -> None:
 
 def test_backslashes_before_quotes_are_read_as_spark_writes_them_and_others_are_text(tmp_path: Path) -> None:
     text = 'prompt,chosen,rejected\nHi?,"She said \\"no\\", then $\\\\frac{1}{2}$ and \\alpha.",Go.\n"Who, you?",A model.,You.\n'
-    expected = ['Hi?: She said "no", then $\\\\frac{1}{2}$ and \\alpha. #1 | Go. #2', "Who, you?: A model. #1 | You. #2"]
+    expected = [
+        'Hi?: She said "no", then $\\\\frac{1}{2}$ and \\alpha. #1 | Go. #2',
+        "Who, you?: A model. #1 | You. #2",
+    ]
     assert records(tmp_path, text) == expected
     (tmp_path / "calls.tsv").write_text('prompt\tresponse\nHi?\t{"say": "a \\"b\\""}\nWho?\t{"say": "c"}\n')
-    assert [example.responses[0].text for example in read(tmp_path / "calls.tsv").examples] == ['{"say": "a \\"b\\""}', '{"say": "c"}']
+    assert [example.responses[0].text for example in read(tmp_path / "calls.tsv").examples] == [
+        '{"say": "a \\"b\\""}',
+        '{"say": "c"}',
+    ]
 
 
 def test_values() -> None:
-    assert [number(text) for text in ("5", " 1.5 ", "0,125", "-", "NaN", "1e-3")] == [5.0, 1.5, 0.125, None, None, 0.001]
+    assert [number(text) for text in ("5", " 1.5 ", "0,125", "-", "NaN", "1e-3")] == [
+        5.0,
+        1.5,
+        0.125,
+        None,
+        None,
+        0.001,
+    ]
     with pytest.raises(ValueError, match="can be"):
         number("1,500")
-    assert {plain_name(name) for name in ("Response A", " response-a", "responseA", "回答A", "Antwort A", "Réponse A")} == {"response_a"}
+    assert {
+        plain_name(name) for name in ("Response A", " response-a", "responseA", "回答A", "Antwort A", "Réponse A")
+    } == {"response_a"}
     assert truth("Ja") is True and truth(0) is False and truth("") is None
     assert structure("array(['a', 'b'], dtype=object)") == ["a", "b"] and structure("[not a list") is None
 
@@ -645,7 +728,9 @@ def test_values() -> None:
 # ---- workbooks
 
 
-def workbook(path: Path, sheets: dict[str, list[tuple[Any, ...]]], merged: tuple[str, ...] = (), hidden: Sequence[int | str] = ()) -> Path:
+def workbook(
+    path: Path, sheets: dict[str, list[tuple[Any, ...]]], merged: tuple[str, ...] = (), hidden: Sequence[int | str] = ()
+) -> Path:
     """A workbook with these rows in each sheet, and with merged cells, hidden rows and hidden columns (by letter) in the last one."""
     book = openpyxl.Workbook()
     book.remove(book.active)
@@ -662,10 +747,20 @@ def workbook(path: Path, sheets: dict[str, list[tuple[Any, ...]]], merged: tuple
 
 
 def test_a_workbook_is_read_like_a_table_and_its_other_sheets_are_named(tmp_path: Path) -> None:
-    answers = [("Title", None, None), ("Question", "Answer", "Rating"), ("6 * 7?", 42, 4.5), ("When?", datetime.date(2026, 1, 2), 1)]
-    path = workbook(tmp_path / "a.xlsx", {"Answers": answers, "Old": [("prompt", "completion"), ("Hi", "Hello!")], "Empty": []})
+    answers = [
+        ("Title", None, None),
+        ("Question", "Answer", "Rating"),
+        ("6 * 7?", 42, 4.5),
+        ("When?", datetime.date(2026, 1, 2), 1),
+    ]
+    path = workbook(
+        tmp_path / "a.xlsx", {"Answers": answers, "Old": [("prompt", "completion"), ("Hi", "Hello!")], "Empty": []}
+    )
     found = read(path)
-    assert [shown(one).replace("T00:00:00", "") for one in found.examples] == ["6 * 7?: 42 =4.5", "When?: 2026-01-02 =1"]
+    assert [shown(one).replace("T00:00:00", "") for one in found.examples] == [
+        "6 * 7?: 42 =4.5",
+        "When?: 2026-01-02 =1",
+    ]
     assert found.examples[0].where == f"{path}:Answers:3"
     assert any("'Old'" in line and f"{path}:Old" in line for line in found.account.questions)
     assert shown(read(f"{path}:Old").examples[0]) == "Hi: Hello!"
@@ -677,7 +772,10 @@ def test_a_workbook_is_read_like_a_table_and_its_other_sheets_are_named(tmp_path
 
 
 def test_the_sheet_with_records_is_read_before_one_that_explains_it(tmp_path: Path) -> None:
-    sheets = {"Read me": [("Column", "Meaning"), ("prompt", "what people ask")], "Data": [("Prompt", "Reply"), ("Hi", "Hello!")]}
+    sheets = {
+        "Read me": [("Column", "Meaning"), ("prompt", "what people ask")],
+        "Data": [("Prompt", "Reply"), ("Hi", "Hello!")],
+    }
     found = read(workbook(tmp_path / "a.xlsx", sheets))
     assert shown(found.examples[0]) == "Hi: Hello!" and "'Data' is read, not 'Read me'" in found.account.questions[0]
 
@@ -686,14 +784,22 @@ def test_the_sheet_with_records_is_read_before_one_that_explains_it(tmp_path: Pa
     ("rows", "merged", "names"),
     [
         ([("Question", "Answers", None), (None, "GPT", "Llama")], ("A1:A2", "B1:C1"), ["Question", "GPT", "Llama"]),
-        ([("Survey", None, None), ("Question", "Answers", None), (None, "GPT", "Llama")], ("A1:C1", "B2:C2"), ["Question", "GPT", "Llama"]),
+        (
+            [("Survey", None, None), ("Question", "Answers", None), (None, "GPT", "Llama")],
+            ("A1:C1", "B2:C2"),
+            ["Question", "GPT", "Llama"],
+        ),
         ([("Question", "Answers", None)], ("B1:C1",), ["Question", "Answers", "Answers (2)"]),
     ],
     ids=["two rows of names", "under a title", "one name for two columns"],
 )
-def test_merged_cells_of_a_workbook_count_for_each_cell(tmp_path: Path, rows: list[Any], merged: tuple[str, ...], names: list[str]) -> None:
+def test_merged_cells_of_a_workbook_count_for_each_cell(
+    tmp_path: Path, rows: list[Any], merged: tuple[str, ...], names: list[str]
+) -> None:
     cells = [*rows, ("6 * 7?", "42", "41"), (None, "43", "44")]
-    (source,) = sources(workbook(tmp_path / "merged.xlsx", {"S": cells}, (*merged, f"A{len(rows) + 1}:A{len(rows) + 2}")))
+    (source,) = sources(
+        workbook(tmp_path / "merged.xlsx", {"S": cells}, (*merged, f"A{len(rows) + 1}:A{len(rows) + 2}"))
+    )
     expected = [dict(zip(names, cells, strict=True)) for cells in (("6 * 7?", "42", "41"), ("6 * 7?", "43", "44"))]
     assert [row for _, row in source.rows()] == expected
 
@@ -720,36 +826,55 @@ def test_rows_that_a_filter_hides_are_left_out_and_counted(tmp_path: Path) -> No
 def test_hidden_columns_are_left_out_and_named(tmp_path: Path) -> None:
     rows = [("Prompt", "Response", "Old response", "Rating"), ("Hi", "Hello!", "Go.", 5)]
     found = read(workbook(tmp_path / "a.xlsx", {"S": rows}, hidden=("C",)))
-    assert [shown(example) for example in found.examples] == ["Hi: Hello! =5"] and "Old response" not in found.account.unused
+    assert [shown(example) for example in found.examples] == [
+        "Hi: Hello! =5"
+    ] and "Old response" not in found.account.unused
     assert "hidden columns are not read: 'Old response'" in found.account.questions[0]
-    with pytest.raises(UserError, match=r"the rows are prompts.*hidden columns are not read: 'Response', 'Old response'"):
+    with pytest.raises(
+        UserError, match=r"the rows are prompts.*hidden columns are not read: 'Response', 'Old response'"
+    ):
         read(workbook(tmp_path / "b.xlsx", {"S": rows}, hidden=("B", "C")))
 
 
 def test_rows_and_columns_that_libreoffice_hides(tmp_path: Path) -> None:
     cells = "<table:table-cell office:value-type='string'><text:p>{}</text:p></table:table-cell>"
-    row = lambda visibility, *texts: f"<table:table-row{visibility}>{''.join(map(cells.format, texts))}</table:table-row>"
+    row = lambda visibility, *texts: (
+        f"<table:table-row{visibility}>{''.join(map(cells.format, texts))}</table:table-row>"
+    )
     columns = '<table:table-column table:number-columns-repeated="2"/><table:table-column table:visibility="collapse"/>'
     rows = [columns, row("", "prompt", "response", "old response"), row("", "1?", "a", "d")]
     rows += [row(' table:visibility="filter"', "2?", "b", "e"), row("", "3?", "c", "f")]
-    spaces = " ".join(f'xmlns:{name}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"' for name in ("office", "table", "text"))
+    spaces = " ".join(
+        f'xmlns:{name}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"' for name in ("office", "table", "text")
+    )
     body = f'<office:body><office:spreadsheet><table:table table:name="S">{"".join(rows)}</table:table></office:spreadsheet></office:body>'
     with zipfile.ZipFile(tmp_path / "a.ods", "w") as book:
         book.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
         book.writestr("content.xml", f"<office:document-content {spaces}>{body}</office:document-content>")
         book.writestr("META-INF/manifest.xml", "<manifest/>")
     found = read(tmp_path / "a.ods")
-    assert [shown(example) for example in found.examples] == ["1?: a", "3?: c"] and "old response" not in found.account.unused
+    assert [shown(example) for example in found.examples] == [
+        "1?: a",
+        "3?: c",
+    ] and "old response" not in found.account.unused
 
 
 def test_the_number_of_a_conversation_is_used_and_not_asked_about(tmp_path: Path) -> None:
-    (tmp_path / "a.csv").write_text("ticket,customer,agent\n1,It is late,Sorry!\n1,Thanks,Welcome!\n2,Where is it?,Here.\n")
+    (tmp_path / "a.csv").write_text(
+        "ticket,customer,agent\n1,It is late,Sorry!\n1,Thanks,Welcome!\n2,Where is it?,Here.\n"
+    )
     account = read(tmp_path / "a.csv").account
-    assert "ticket" in account.used and not account.unused and not [line for line in account.questions if "is not used" in line]
+    assert (
+        "ticket" in account.used
+        and not account.unused
+        and not [line for line in account.questions if "is not used" in line]
+    )
 
 
 def test_an_answer_is_proposed_before_the_text_that_it_is_about(tmp_path: Path) -> None:
     passage = "The shop opens at ten and closes at six on every day but Sunday"
-    (tmp_path / "a.csv").write_text(f"query,doc,answer\nWhen does it open?,{passage}.,At ten.\nWhen does it close?,{passage}!,At six.\n")
+    (tmp_path / "a.csv").write_text(
+        f"query,doc,answer\nWhen does it open?,{passage}.,At ten.\nWhen does it close?,{passage}!,At six.\n"
+    )
     with pytest.raises(UserError, match="completion: answer"):
         read(tmp_path / "a.csv")

@@ -16,7 +16,11 @@ ARGUMENTS = {"city": "Paris"}
 CALL = {"type": "function", "function": {"name": "weather", "arguments": ARGUMENTS}}
 TOOL = {"name": "weather", "description": "", "parameters": {"type": "object", "properties": {}}}
 TOOLS = ({"type": "function", "function": TOOL},)
-ASK, RESULT, ANSWER = {"role": "user", "content": "Warm?"}, {"role": "tool", "content": "17 C"}, {"role": "assistant", "content": "Yes."}
+ASK, RESULT, ANSWER = (
+    {"role": "user", "content": "Warm?"},
+    {"role": "tool", "content": "17 C"},
+    {"role": "assistant", "content": "Yes."},
+)
 
 
 def turn(**more: Any) -> dict[str, Any]:
@@ -27,7 +31,9 @@ ROWS = {
     "OpenAI": {
         "messages": [
             ASK,
-            turn(tool_calls=[{"type": "function", "function": {"name": "weather", "arguments": json.dumps(ARGUMENTS)}}]),
+            turn(
+                tool_calls=[{"type": "function", "function": {"name": "weather", "arguments": json.dumps(ARGUMENTS)}}]
+            ),
             RESULT,
             ANSWER,
         ],
@@ -107,14 +113,23 @@ def test_parts_of_anthropic_and_gemini(tmp_path: Path) -> None:
     used = [*thought, {"type": "tool_use", "id": "t1", "name": "weather", "input": ARGUMENTS}]
     path.write_text(json.dumps([{"messages": [ASK, turn(content=used), {"role": "user", "content": result}, ANSWER]}]))
     _, call, answer, question = read(path).examples[0].prompt
-    assert (call.content, call.extra) == ("One moment.", {"reasoning_content": "Look.", "tool_calls": [{"id": "t1", **CALL}]})
-    assert (answer.role, answer.content, answer.extra) == ("tool", "17 C", {"tool_call_id": "t1"}) and question.content == "So?"
+    assert (call.content, call.extra) == (
+        "One moment.",
+        {"reasoning_content": "Look.", "tool_calls": [{"id": "t1", **CALL}]},
+    )
+    assert (answer.role, answer.content, answer.extra) == (
+        "tool",
+        "17 C",
+        {"tool_call_id": "t1"},
+    ) and question.content == "So?"
 
     called = [{"text": "Look.", "thought": True}, {"functionCall": {"name": "weather", "args": ARGUMENTS}}]
     answered = [{"functionResponse": {"name": "weather", "response": {"warm": 17}}}]
     contents = [("user", [{"text": "Warm?"}]), ("model", called), ("user", answered), ("model", [{"text": "Yes."}])]
     tools = [{"functionDeclarations": [TOOL]}]
-    path.write_text(json.dumps([{"contents": [{"role": role, "parts": parts} for role, parts in contents], "tools": tools}]))
+    path.write_text(
+        json.dumps([{"contents": [{"role": role, "parts": parts} for role, parts in contents], "tools": tools}])
+    )
     example = read(path).examples[0]
     assert [(one.role, one.content, dict(one.extra)) for one in example.prompt] == [
         ("user", "Warm?", {}),
@@ -127,7 +142,10 @@ def test_parts_of_anthropic_and_gemini(tmp_path: Path) -> None:
 def test_calls_that_follow_each_other_are_one_turn(tmp_path: Path) -> None:
     """As templates write parallel calls: the model ends its turn after the last one."""
     path = tmp_path / "a.json"
-    calls = [{"role": "tool_call", "content": json.dumps({"name": "weather", "arguments": {"city": city}})} for city in ("Paris", "Rome")]
+    calls = [
+        {"role": "tool_call", "content": json.dumps({"name": "weather", "arguments": {"city": city}})}
+        for city in ("Paris", "Rome")
+    ]
     path.write_text(json.dumps([{"messages": [ASK, turn(content="One moment."), *calls, RESULT, RESULT, ANSWER]}]))
     _, call, *results = read(path).examples[0].prompt
     assert call.content == "One moment." and len(results) == 2
@@ -145,7 +163,9 @@ def test_parts_that_are_no_text_are_refused_with_the_reason(tmp_path: Path, cont
 def test_a_turn_in_an_unknown_dialect_is_refused(tmp_path: Path) -> None:
     """ChatGLM3 writes the result of a tool into a field of its own."""
     path = tmp_path / "a.json"
-    path.write_text(json.dumps([{"messages": [ASK, {"role": "tool", "parameters": {}, "observation": "17 C"}, ANSWER]}]))
+    path.write_text(
+        json.dumps([{"messages": [ASK, {"role": "tool", "parameters": {}, "observation": "17 C"}, ANSWER]}])
+    )
     with pytest.raises(UserError, match="a turn has no content; it has role, parameters, observation"):
         read(path)
 
@@ -154,10 +174,16 @@ def test_parquet_fills_arguments_of_other_functions_with_null(tmp_path: Path) ->
     import pyarrow
     import pyarrow.parquet
 
-    calls = [{"function": {"name": "weather", "arguments": ARGUMENTS}}, {"function": {"name": "time", "arguments": {"zone": "CET"}}}]
+    calls = [
+        {"function": {"name": "weather", "arguments": ARGUMENTS}},
+        {"function": {"name": "time", "arguments": {"zone": "CET"}}},
+    ]
     rows = [{"messages": [ASK, turn(tool_calls=[call])]} for call in calls]
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), tmp_path / "a.parquet")
-    found = [one.responses[0].extra["tool_calls"][0]["function"]["arguments"] for one in read(tmp_path / "a.parquet").examples]
+    found = [
+        one.responses[0].extra["tool_calls"][0]["function"]["arguments"]
+        for one in read(tmp_path / "a.parquet").examples
+    ]
     assert found == [ARGUMENTS, {"zone": "CET"}]
 
 

@@ -52,7 +52,10 @@ def marked(turns: list[dict], name: str, *values: Any) -> list[dict]:
 @pytest.mark.parametrize(("ends", "learned"), [((1, 4), True), ((1, 3), False), ((0, 4), True)])
 def test_ranges_of_characters_cover_a_turn_whole_or_are_refused(ends: tuple[int, int], learned: bool) -> None:
     first, second = ends  # the last character of each range is in it
-    ranges = [{"begin_offset": 0, "end_offset": first, "train": True}, {"begin_offset": first + 1, "end_offset": second, "train": True}]
+    ranges = [
+        {"begin_offset": 0, "end_offset": first, "train": True},
+        {"begin_offset": first + 1, "end_offset": second, "train": True},
+    ]
     if learned:
         assert weight({"train_detail": ranges}, "assistant", "Hello") == {}
     else:
@@ -72,14 +75,20 @@ MARKED: dict[str, dict[str, Any]] = {
     },
     "LLaMA-Factory 1": {
         "messages": [
-            {"role": role, "content": [{"type": "text", "value": text}], "loss_weight": float(text == "42.")} for role, text in TALK
+            {"role": role, "content": [{"type": "text", "value": text}], "loss_weight": float(text == "42.")}
+            for role, text in TALK
         ]
     },
     "axolotl": {"conversations": marked(SHAREGPT, "train", False, False, False, True)},
     "axolotl, ranges of characters": {"conversations": marked(SHAREGPT, "train_detail", ..., RANGES, ..., ...)},
     "verl": {"messages": marked(OPENAI, "loss_mask", 0, 0, 0, 1)},
     "torchtune": {"messages": marked(OPENAI, "masked", True, True, True, False)},
-    "XTuner": {"conversation": [{"input": "6 times 7?", "output": "41.", "output_with_loss": False}, {"input": "Sure?", "output": "42."}]},
+    "XTuner": {
+        "conversation": [
+            {"input": "6 times 7?", "output": "41.", "output_with_loss": False},
+            {"input": "Sure?", "output": "42."},
+        ]
+    },
     "PaddleNLP": {"src": ["6 times 7?", "Sure?"], "tgt": ["41.", "42."], "label": [0, 1]},
 }
 
@@ -164,7 +173,9 @@ WITH_HISTORY: dict[str, dict[str, Any]] = {
 def test_earlier_turns_come_before_the_prompt_in_every_format(tmp_path: Path, name: str, history: str) -> None:
     example = one(tmp_path, WITH_HISTORY[name] | {"history": HISTORIES[history], "system": "Count."})
     assert isinstance(example, Example)
-    assert turns(example) == [("system", "Count."), *TALK[:3]] and example.responses[0].text == "42." and not example.meta
+    assert (
+        turns(example) == [("system", "Count."), *TALK[:3]] and example.responses[0].text == "42." and not example.meta
+    )
 
 
 def test_a_history_that_is_no_conversation(tmp_path: Path) -> None:
@@ -233,11 +244,18 @@ def test_another_opening_is_a_system_turn_and_a_response_may_have_headings(tmp_p
 
 def test_long_white_space_and_many_end_tokens_take_no_time(tmp_path: Path) -> None:
     """A pattern that tries each space again would take minutes."""
-    for text in (" " * 300_000 + "x", "\n" * 300_000 + "x", "</s> " * 60_000 + "x", "### Instruction:" + " " * 300_000 + "### Response: a"):
+    for text in (
+        " " * 300_000 + "x",
+        "\n" * 300_000 + "x",
+        "</s> " * 60_000 + "x",
+        "### Instruction:" + " " * 300_000 + "### Response: a",
+    ):
         assert isinstance(one(tmp_path, {"text": text}), Example | str)
 
 
-@pytest.mark.parametrize("text", ["A page.\n\nQuestion: why?\nAnswer: so.", "### Input: 1", "The USER: a role.", "Human: all too human"])
+@pytest.mark.parametrize(
+    "text", ["A page.\n\nQuestion: why?\nAnswer: so.", "### Input: 1", "The USER: a role.", "Human: all too human"]
+)
 def test_other_texts_are_learned_whole(tmp_path: Path, text: str) -> None:
     example = one(tmp_path, {"text": text})
     assert isinstance(example, Example) and (example.prompt, example.responses[0].text) == ("", text)
@@ -245,11 +263,20 @@ def test_other_texts_are_learned_whole(tmp_path: Path, text: str) -> None:
 
 # ---------------------------------------------------------------- one chosen, several rejected
 
-HI, HELLO, GO, NO = ({"role": role, "content": text} for role, text in zip(["user", *["assistant"] * 3], ("Hi", "Hello!", "Go.", "No.")))
+HI, HELLO, GO, NO = (
+    {"role": role, "content": text} for role, text in zip(["user", *["assistant"] * 3], ("Hi", "Hello!", "Go.", "No."))
+)
 SEVERAL: dict[str, dict[str, Any]] = {
     "texts": {"prompt": "Hi", "chosen": "Hello!", "rejected": ["Go.", "No."]},
     "Alpaca": {"instruction": "Hi", "input": "", "chosen": "Hello!", "rejected": ["Go.", "No."]},
-    "RewardBench 2": {"id": "1", "prompt": "Hi", "chosen": ["Hello!"], "rejected": ["Go.", "No."], "num_correct": 1, "subset": "Focus"},
+    "RewardBench 2": {
+        "id": "1",
+        "prompt": "Hi",
+        "chosen": ["Hello!"],
+        "rejected": ["Go.", "No."],
+        "num_correct": 1,
+        "subset": "Focus",
+    },
     "conversations": {"chosen": [HI, HELLO], "rejected": [[HI, GO], [HI, NO]]},
     "responses as lists": {"prompt": [HI], "chosen": [HELLO], "rejected": [[GO], [NO]]},
     "ms-swift": {"messages": [HI, HELLO], "rejected_response": ["Go.", "No."]},
@@ -269,14 +296,21 @@ def test_the_chosen_response_is_above_all_others(tmp_path: Path, name: str) -> N
     example = one(tmp_path, SEVERAL[name])
     assert isinstance(example, Example) and (example.prompt == "Hi" or turns(example) == [("user", "Hi")])
     texts = [response.text for response in example.responses]
-    assert sorted((texts[better], texts[worse]) for better, worse in strict_pairs(example)) == [("Hello!", "Go."), ("Hello!", "No.")]
+    assert sorted((texts[better], texts[worse]) for better, worse in strict_pairs(example)) == [
+        ("Hello!", "Go."),
+        ("Hello!", "No."),
+    ]
 
 
 @pytest.mark.parametrize("names", ["score_{}", "{}_score", "{}-rating", "rating_{}", "{}_reward"])
 def test_pairs_keep_their_scores_whatever_the_columns_are_called(tmp_path: Path, names: str) -> None:
     scores = {names.format("chosen"): 4.5, names.format("rejected"): 2}
     example = one(tmp_path, {"prompt": "Hi", "chosen": "Hello!", "rejected": "Go.", **scores})
-    assert isinstance(example, Example) and [response.score for response in example.responses] == [4.5, 2.0] and not example.meta
+    assert (
+        isinstance(example, Example)
+        and [response.score for response in example.responses] == [4.5, 2.0]
+        and not example.meta
+    )
 
 
 @pytest.mark.parametrize(

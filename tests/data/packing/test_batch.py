@@ -20,7 +20,9 @@ from preftune.evaluation.judging import in_characters
 from tests import tiny
 
 REDUCTIONS = (by_token, by_response, by_prompt)
-SHAPES = st.lists(st.tuples(st.integers(1, 6), st.lists(st.integers(1, 5), min_size=1, max_size=4)), min_size=1, max_size=6)
+SHAPES = st.lists(
+    st.tuples(st.integers(1, 6), st.lists(st.integers(1, 5), min_size=1, max_size=4)), min_size=1, max_size=6
+)
 
 
 def forest(shapes):
@@ -120,7 +122,10 @@ def test_reference_logps_travel_only_when_all_are_known() -> None:
     import dataclasses
 
     a, b = tiny.record(3, (2, 4), seed=1), tiny.record(2, (3,), seed=2)
-    known = [dataclasses.replace(a, reference_logprobs=np.array([-1.5, -2.5])), dataclasses.replace(b, reference_logprobs=np.array([-3.0]))]
+    known = [
+        dataclasses.replace(a, reference_logprobs=np.array([-1.5, -2.5])),
+        dataclasses.replace(b, reference_logprobs=np.array([-3.0])),
+    ]
     assert collate(known).reference_logprobs.tolist() == [[-1.5, -2.5], [-3.0, 0.0]]
     assert collate([known[0], b]).reference_logprobs is None
     assert collate([known[0].keep([1])]).reference_logprobs.tolist() == [[-2.5]]
@@ -161,7 +166,9 @@ def test_weights_sum_to_1_over_the_step_under_any_cut(shapes, reduction, budget:
     whole = collate(tokenized, totals, reduction)
     assert whole.token_weight.double().sum() == pytest.approx(1, abs=1e-6)
     assert whole.prompt_weight.double().sum() == pytest.approx(1, abs=1e-6)
-    of_tree = dict(zip((t.id for t in tokenized), whole.token_weight.split([t.response_tokens for t in tokenized]), strict=True))
+    of_tree = dict(
+        zip((t.id for t in tokenized), whole.token_weight.split([t.response_tokens for t in tokenized]), strict=True)
+    )
     seen = 0
     for rank in range(processes):
         for part in own(tokenized, budget, processes, rank):
@@ -176,7 +183,9 @@ def test_weights_sum_to_1_over_the_step_under_any_cut(shapes, reduction, budget:
 def test_what_each_reduction_weighs_the_same() -> None:
     """Two prompts: one response of 3 tokens; responses of 1 and 2 tokens."""
     tokenized = [tiny.record(2, (3,)), tiny.record(4, (1, 2))]
-    weights = {reduction.__name__: collate(tokenized, reduction=reduction).token_weight.double() for reduction in REDUCTIONS}
+    weights = {
+        reduction.__name__: collate(tokenized, reduction=reduction).token_weight.double() for reduction in REDUCTIONS
+    }
     expected = {
         "by_token": [1 / 6] * 6,
         "by_response": [1 / 9, 1 / 9, 1 / 9, 1 / 3, 1 / 6, 1 / 6],
@@ -192,7 +201,9 @@ def test_the_token_mean_of_a_step_is_no_mean_of_means() -> None:
     tokenized = [tiny.record(1, (3,)), tiny.record(1, (1,))]
     losses = [torch.full((3,), 2.0), torch.tensor([4.0])]
     totals = Totals.of(tokenized)
-    assert sum(float(collate([t], totals).token_weight @ loss) for t, loss in zip(tokenized, losses, strict=True)) == 2.5
+    assert (
+        sum(float(collate([t], totals).token_weight @ loss) for t, loss in zip(tokenized, losses, strict=True)) == 2.5
+    )
 
 
 def test_tokens_that_carry_no_loss_are_read_but_not_predicted() -> None:
@@ -212,7 +223,10 @@ def test_tokens_that_carry_no_loss_are_read_but_not_predicted() -> None:
 
 
 def test_a_response_s_own_weight_scales_its_tokens_and_the_step_s_total() -> None:
-    light, heavy = tiny.record(2, (3,), seed=1), dataclasses.replace(tiny.record(2, (2,), seed=2), weights=np.array([3.0]))
+    light, heavy = (
+        tiny.record(2, (3,), seed=1),
+        dataclasses.replace(tiny.record(2, (2,), seed=2), weights=np.array([3.0])),
+    )
     totals = Totals.of([light, heavy])
     assert totals.tokens == 9
     assert collate([light, heavy]).token_weight.tolist() == pytest.approx([1 / 9] * 3 + [3 / 9] * 2)
@@ -235,7 +249,10 @@ def test_what_is_said_of_responses_lies_on_the_grid() -> None:
 
 def test_the_best_responses_share_a_weight_of_1() -> None:
     scores = [[0.0, 2, 2], [np.nan, -3, -4], [np.nan, np.nan, np.nan]]
-    tokenized = [dataclasses.replace(tiny.record(2, (1, 2, 1), seed=i), scores=np.array(row), labels=None) for i, row in enumerate(scores)]
+    tokenized = [
+        dataclasses.replace(tiny.record(2, (1, 2, 1), seed=i), scores=np.array(row), labels=None)
+        for i, row in enumerate(scores)
+    ]
     tokenized.append(dataclasses.replace(tiny.record(2, (1,)), scores=np.array([-7.0]), labels=None))
     expected = [[0, 0.5, 0.5], [0, 1, 0], [1 / 3] * 3, [1, 0, 0]]
     torch.testing.assert_close(collate(tokenized).best, torch.tensor(expected))
@@ -243,7 +260,9 @@ def test_the_best_responses_share_a_weight_of_1() -> None:
 
 def test_undesirable_responses_have_no_weight_among_the_best() -> None:
     """Methods that imitate the best response compare a record's bad responses, but imitate none of them."""
-    record = dataclasses.replace(tiny.record(2, (1, 2, 1)), scores=np.array([1.0, 1.0, 0.0]), labels=np.array([0, np.nan, 1]))
+    record = dataclasses.replace(
+        tiny.record(2, (1, 2, 1)), scores=np.array([1.0, 1.0, 0.0]), labels=np.array([0, np.nan, 1])
+    )
     bad = dataclasses.replace(record, labels=np.array([0, 0, np.nan]))
     torch.testing.assert_close(collate([record, bad]).best, torch.tensor([[0.0, 1, 0], [0, 0, 0]]))
 
@@ -282,7 +301,9 @@ def test_what_all_prompts_begin_with_stands_once_and_the_rest_as_without_it(made
     tokenized = alike(length, shapes)
     batch, shared = collate(tokenized), common_prefix([t.prompt for t in tokenized])
     assert shared == (0 if len(tokenized) == 1 or length < LEAST_SHARED else length)
-    assert batch.layout.shared == shared and batch.tokens == sum(t.tokens for t in tokenized) - shared * (len(tokenized) - 1)
+    assert batch.layout.shared == shared and batch.tokens == sum(t.tokens for t in tokenized) - shared * (
+        len(tokenized) - 1
+    )
     tokens, at = brute(tokenized)
     assert batch.layout.spread(batch.input_ids).tolist() == [
         int((tokenized[g].prompt if n is None else tokenized[g].responses[n])[i]) for g, n, i in tokens
@@ -290,8 +311,12 @@ def test_what_all_prompts_begin_with_stands_once_and_the_rest_as_without_it(made
     for name in ("input_ids", "position_ids"):
         values = getattr(batch, name)
         assert torch.equal(batch.layout.gathered(batch.layout.spread(values)), values)
-    assert batch.layout.spread(batch.position_ids).tolist() == [i if n is None else len(tokenized[g].prompt) + i for g, n, i in tokens]
-    places = batch.layout.gathered(torch.arange(len(tokens)))  # where a token of the row stands in the row that shares nothing
+    assert batch.layout.spread(batch.position_ids).tolist() == [
+        i if n is None else len(tokenized[g].prompt) + i for g, n, i in tokens
+    ]
+    places = batch.layout.gathered(
+        torch.arange(len(tokens))
+    )  # where a token of the row stands in the row that shares nothing
     assert (places[batch.predict] < len(tokens)).all()
     ends = [at[g, n, len(r) - 1] for g, t in enumerate(tokenized) for n, r in enumerate(t.responses)]
     before = [
@@ -352,7 +377,10 @@ def first_fit(tokenized, budget: int) -> list[list[int]]:
     return bins
 
 
-@given(st.lists(st.tuples(st.integers(1, 9), st.lists(st.integers(1, 9), min_size=1, max_size=3)), max_size=40), st.integers(1, 60))
+@given(
+    st.lists(st.tuples(st.integers(1, 9), st.lists(st.integers(1, 9), min_size=1, max_size=3)), max_size=40),
+    st.integers(1, 60),
+)
 def test_micro_batches_are_those_of_first_fit(shapes, budget: int) -> None:
     assert microbatches(forest(shapes), budget) == first_fit(forest(shapes), budget)
     together = alike(20, shapes) if shapes else []
@@ -432,6 +460,8 @@ def test_nothing_is_left_after_the_last_epoch() -> None:
 
 
 def test_equal_responses_have_the_mean_of_their_scores() -> None:
-    example = Example("p", (Response("a", score=1.0), Response("bb", score=3.0), Response("a", score=2.0), Response("ccc")))
+    example = Example(
+        "p", (Response("a", score=1.0), Response("bb", score=3.0), Response("a", score=2.0), Response("ccc"))
+    )
     found = without_equal(in_characters(example))
     np.testing.assert_array_equal(found.scores, [1.5, 3, 1.5, np.nan])

@@ -13,7 +13,12 @@ from preftune.data.records import Message
 from preftune.errors import UserError
 from tests import tiny
 
-TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {"properties": {"a": {"type": "integer"}, "b": {"type": "string"}}}}}]
+TOOLS = [
+    {
+        "type": "function",
+        "function": {"name": "f", "parameters": {"properties": {"a": {"type": "integer"}, "b": {"type": "string"}}}},
+    }
+]
 THOUGHT = '<think>{"name": "f", "arguments": {}}</think> No.'
 CALL = Call("f", {"a": 3, "b": "4"})
 

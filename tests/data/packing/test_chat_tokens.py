@@ -33,7 +33,10 @@ THINKING = (
     "{% for m in messages %}{{ '<|' + m['role'] + '|>' + (m['content'].split('</think>')[-1] | trim) + '<|end|>' }}{% endfor %}"
     "{% if add_generation_prompt %}{{ '<|assistant|>' }}{% endif %}"
 )
-NO_SYSTEM = "{% if messages[0]['role'] == 'system' %}{{ raise_exception('System role not supported') }}{% endif %}" + tiny.TEMPLATE
+NO_SYSTEM = (
+    "{% if messages[0]['role'] == 'system' %}{{ raise_exception('System role not supported') }}{% endif %}"
+    + tiny.TEMPLATE
+)
 
 
 def chat(**options) -> ChatTokenizer:
@@ -53,7 +56,9 @@ def only(tokenizer: ChatTokenizer, example: Example, max_length: int | None = No
 # ---------------------------------------------------------------- BOS
 
 
-@pytest.mark.parametrize("template", [tiny.TEMPLATE, WITH_BOS, "{{ bos_token }}" + WITH_BOS], ids=["no bos text", "bos text", "twice"])
+@pytest.mark.parametrize(
+    "template", [tiny.TEMPLATE, WITH_BOS, "{{ bos_token }}" + WITH_BOS], ids=["no bos text", "bos text", "twice"]
+)
 @pytest.mark.parametrize("auto", [False, True], ids=["tokenizer adds none", "tokenizer adds one"])
 def test_at_most_one_bos_at_position_0(template: str, auto: bool) -> None:
     tokenizer = chat(template=template, bos=auto)
@@ -63,7 +68,9 @@ def test_at_most_one_bos_at_position_0(template: str, auto: bool) -> None:
     for response, text in zip(tokenized_record.responses, ("Blue.", "Grey."), strict=True):
         ids = [*tokenized_record.prompt, *response]
         assert ids.count(BOS) == wanted and (ids[0] == BOS) == wanted
-        assert ids[wanted:] == plain(TALK_TEXT + text + "<|end|>", add_special_tokens=False).input_ids  # the one-shot ids
+        assert (
+            ids[wanted:] == plain(TALK_TEXT + text + "<|end|>", add_special_tokens=False).input_ids
+        )  # the one-shot ids
     assert tokenized_record.prompt.tolist() == tokenizer.encode_prompt(TALK)
 
 
@@ -104,7 +111,10 @@ def test_truncation_takes_the_eos_and_says_so() -> None:
     result = tokenizer.tokenize([record("Blue as can be.", "No.")], longest - 1)
     (tokenized_record,) = result.tokenized
     assert tokenized_record.finished == (False, True) and result.truncated == 1
-    assert tokenized_record.responses[0].tolist() == whole.responses[0].tolist()[:-1] and END not in tokenized_record.responses[0]
+    assert (
+        tokenized_record.responses[0].tolist() == whole.responses[0].tolist()[:-1]
+        and END not in tokenized_record.responses[0]
+    )
     assert tokenized_record.responses[1].tolist() == whole.responses[1].tolist()
 
 
@@ -158,14 +168,20 @@ def test_a_prompt_that_fills_the_window_is_dropped_and_counted() -> None:
             assert result.dropped_by_reason() == {"prompt_too_long": 1}
             assert result.places("prompt_too_long") == ["pairs.jsonl:3"]
         for tokenized_record in result.tokenized:
-            assert tokenized_record.prompt.tolist() == tokenizer.encode_prompt(TALK) and [len(r) for r in tokenized_record.responses] == [
+            assert tokenized_record.prompt.tolist() == tokenizer.encode_prompt(TALK) and [
+                len(r) for r in tokenized_record.responses
+            ] == [
                 1,
                 1,
             ]
 
 
 def test_a_response_without_tokens_is_dropped_with_its_place() -> None:
-    examples = [record("", where="pairs.jsonl:1", finished=False), record("a", "", where="pairs.jsonl:2", finished=False), record("a")]
+    examples = [
+        record("", where="pairs.jsonl:1", finished=False),
+        record("a", "", where="pairs.jsonl:2", finished=False),
+        record("a"),
+    ]
     result = chat().tokenize(examples, None)
     assert len(result.tokenized) == 1 and result.dropped_by_reason() == {"no_response_tokens": 2}
     assert result.places("no_response_tokens") == ["pairs.jsonl:1", "pairs.jsonl:2"]
@@ -186,7 +202,9 @@ def test_a_token_across_the_boundary_leaves_the_prompt_as_at_inference(caplog) -
     tokenized_record = result.tokenized[0]
     assert tokenized_record.prompt.tolist() == tokenizer.encode_prompt("Q:")
     assert [tokenizer.decode(r) for r in tokenized_record.responses] == [" then", " if"]
-    assert collate([tokenized_record]).targets[0] == tokenized_record.responses[0][0]  # loss begins at the response's first character
+    assert (
+        collate([tokenized_record]).targets[0] == tokenized_record.responses[0][0]
+    )  # loss begins at the response's first character
 
 
 TEXT = st.text(st.sampled_from("the in: an.\n\u00e9\u2028 "), max_size=12)
@@ -211,7 +229,9 @@ def test_tokens_of_a_paddlenlp_row_decode_to_its_dialogue(tmp_path: Path, turns:
     asked, told = [f"Question {n}?" for n in range(turns)], [f"Answer {n}." for n in range(turns)]
     row = {"src": asked, "tgt": told[:-1], "response": ["This.", "That."], "sort": sort}
     file = tmp_path / "rows.jsonl"
-    file.write_text(json.dumps(row) + "\n" + json.dumps(row | {"src": asked[0], "tgt": ""} if turns == 1 else row) + "\n")
+    file.write_text(
+        json.dumps(row) + "\n" + json.dumps(row | {"src": asked[0], "tgt": ""} if turns == 1 else row) + "\n"
+    )
     sft = tmp_path / "sft.jsonl"
     sft.write_text(json.dumps({"src": asked, "tgt": told}) + "\n")
     tokenizer = chat()
@@ -219,20 +239,29 @@ def test_tokens_of_a_paddlenlp_row_decode_to_its_dialogue(tmp_path: Path, turns:
     history = "<|end|>\n".join(spoken)
     for example in formats.read(file).examples:
         tokenized_record = only(tokenizer, example)
-        whole = [tokenizer.decode([*tokenized_record.prompt, *response], special=True) for response in tokenized_record.responses]
+        whole = [
+            tokenizer.decode([*tokenized_record.prompt, *response], special=True)
+            for response in tokenized_record.responses
+        ]
         better, worse = ("This.", "That.") if sort == [1, 0] else ("That.", "This.")
         assert (
-            whole == [f"{history}{better}<|end|>", f"{history}{worse}<|end|>"] and tokenized_record.scores[0] > tokenized_record.scores[1]
+            whole == [f"{history}{better}<|end|>", f"{history}{worse}<|end|>"]
+            and tokenized_record.scores[0] > tokenized_record.scores[1]
         )
     (example,) = formats.read(sft).examples
     tokenized_record = only(tokenizer, example)
-    assert tokenizer.decode([*tokenized_record.prompt, *tokenized_record.responses[0]], special=True) == f"{history}{told[-1]}<|end|>"
+    assert (
+        tokenizer.decode([*tokenized_record.prompt, *tokenized_record.responses[0]], special=True)
+        == f"{history}{told[-1]}<|end|>"
+    )
 
 
 # ---------------------------------------------------------------- templates that rewrite
 
 
-@pytest.mark.parametrize("text", ["<think>a + b</think>  The sum. ", "\n\n plain \n", "<think></think>", "trailing spaces   "])
+@pytest.mark.parametrize(
+    "text", ["<think>a + b</think>  The sum. ", "\n\n plain \n", "<think></think>", "trailing spaces   "]
+)
 def test_a_response_survives_verbatim(text: str) -> None:
     tokenizer = chat(template=THINKING)
     assert text not in tokenizer.tokenizer.apply_chat_template([{"role": "assistant", "content": text}], tokenize=False)
@@ -244,9 +273,15 @@ def test_a_response_survives_verbatim(text: str) -> None:
 
 @given(st.lists(st.tuples(TEXT, st.lists(TEXT, min_size=1, max_size=3), st.booleans()), max_size=6), st.integers(1, 40))
 def test_rows_in_are_rows_kept_and_dropped(rows, max_length: int) -> None:
-    examples = [record(*texts, prompt=prompt, finished=finished, where=f"f:{i}") for i, (prompt, texts, finished) in enumerate(rows)]
+    examples = [
+        record(*texts, prompt=prompt, finished=finished, where=f"f:{i}")
+        for i, (prompt, texts, finished) in enumerate(rows)
+    ]
     result = CHATS[0].tokenize(examples, max_length)
-    assert len(result.tokenized) + len(result.dropped) == len(examples) and result.dropped_by_reason().keys() <= REASONS.keys()
+    assert (
+        len(result.tokenized) + len(result.dropped) == len(examples)
+        and result.dropped_by_reason().keys() <= REASONS.keys()
+    )
     for tokenized_record in result.tokenized:
         assert all(0 < len(r) <= max_length - len(tokenized_record.prompt) for r in tokenized_record.responses)
 
@@ -269,7 +304,10 @@ def test_without_a_template_roles_are_written_out() -> None:
     tokenizer = chat(template=None)
     tokenized_record = only(tokenizer, record("Blue."))
     text = "\n\nHuman: What is the sea?\n\nAssistant: Water.\n\nHuman: And the sky?\n\nAssistant:"
-    assert tokenizer.decode(tokenized_record.prompt) == text and tokenizer.decode(tokenized_record.responses[0]) == " Blue."
+    assert (
+        tokenizer.decode(tokenized_record.prompt) == text
+        and tokenizer.decode(tokenized_record.responses[0]) == " Blue."
+    )
 
 
 # ---------------------------------------------------------------- who is preferred
@@ -301,8 +339,17 @@ def test_scores_and_preference_of_every_kind_of_judgement() -> None:
 
 def test_ratings_labels_and_margins_of_responses_are_kept_beside_the_order() -> None:
     nan = np.nan
-    responses = Response("a", score={"help": 1.0, "safe": 0.5}, label=True), Response("b", score=2.0), Response("c", label=False)
-    said = (Comparison(0, 1, 1.0, 3.0), Comparison(1, 0, 0.0, 1.0), Comparison(1, 2, 0.0, 2.0), Comparison(0, 2, 0.5, 9.0))
+    responses = (
+        Response("a", score={"help": 1.0, "safe": 0.5}, label=True),
+        Response("b", score=2.0),
+        Response("c", label=False),
+    )
+    said = (
+        Comparison(0, 1, 1.0, 3.0),
+        Comparison(1, 0, 0.0, 1.0),
+        Comparison(1, 2, 0.0, 2.0),
+        Comparison(0, 2, 0.5, 9.0),
+    )
     found = judgements(judged(*responses, comparisons=said))
     assert set(found["ratings"]) == {"help", "safe", "score"}
     for name, values in {"help": [1.0, nan, nan], "safe": [0.5, nan, nan], "score": [nan, 2.0, nan]}.items():
@@ -314,7 +361,13 @@ def test_ratings_labels_and_margins_of_responses_are_kept_beside_the_order() -> 
 
 
 def test_comparisons_stay_probabilities_and_give_a_best_response() -> None:
-    said = (Comparison(0, 1, 1.0), Comparison(1, 0, 1.0), Comparison(1, 0, 1.0), Comparison(2, 0, 0.5), Comparison(1, 2, 0.75))
+    said = (
+        Comparison(0, 1, 1.0),
+        Comparison(1, 0, 1.0),
+        Comparison(1, 0, 1.0),
+        Comparison(2, 0, 0.5),
+        Comparison(1, 2, 0.75),
+    )
     said_of = judgements(judged(*[Response("r")] * 4, comparisons=said))
     scores, preference = said_of["scores"], said_of["preference"]
     np.testing.assert_allclose(preference, [[0, 1 / 3, 0, 0], [2 / 3, 0, 0.75, 0], [0, 0.25, 0, 0], [0, 0, 0, 0]])
@@ -322,7 +375,11 @@ def test_comparisons_stay_probabilities_and_give_a_best_response() -> None:
 
 
 @given(
-    st.lists(st.tuples(st.none() | st.integers(1, 3), st.none() | st.integers(-1, 1), st.none() | st.booleans()), min_size=1, max_size=5)
+    st.lists(
+        st.tuples(st.none() | st.integers(1, 3), st.none() | st.integers(-1, 1), st.none() | st.booleans()),
+        min_size=1,
+        max_size=5,
+    )
 )
 def test_the_matrix_and_the_pairs_state_one_order(fields) -> None:
     example = judged(*[Response("r", rank=rank, score=score, label=label) for rank, score, label in fields])
@@ -343,7 +400,9 @@ def test_what_a_model_wrote_behind_plain_text_is_learned_as_it_was_written() -> 
     assert plain.decode([*learned.prompt, *learned.responses[0]]) == "The river was low."
     assert chat().sampled_text(TALK, ids) == "was low."
     cut = chat().encode_text("首都")[:-1]
-    assert chat().sampled_text(TALK, cut) == "首" and plain.sampled_text(prompt, cut) == "首", "no half character where it was cut"
+    assert chat().sampled_text(TALK, cut) == "首" and plain.sampled_text(prompt, cut) == "首", (
+        "no half character where it was cut"
+    )
 
 
 # ---------------------------------------------------------------- a real tokenizer on real records
@@ -360,7 +419,9 @@ def test_real_pairs_through_a_real_tokenizer(smollm2: Path) -> None:
     for example, tokenized_record in zip(examples, result.tokenized, strict=True):
         turns = [{"role": m.role, "content": m.content} for m in example.prompt]
         prompt = chat.tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
-        assert [*tokenized_record.prompt[:1]] == [start] and tokenized_record.prompt.tolist().count(end) == prompt.count("<|im_end|>")
+        assert [*tokenized_record.prompt[:1]] == [start] and tokenized_record.prompt.tolist().count(
+            end
+        ) == prompt.count("<|im_end|>")
         for response, ids in zip(example.responses, tokenized_record.responses, strict=True):
             assert ids.tolist().count(end) == 1 and ids[-1] == end and start not in ids
             whole = chat.decode([*tokenized_record.prompt, *ids], special=True)
@@ -423,7 +484,9 @@ def test_a_formatted_prompt_stays_as_it_is(text: str) -> None:
 
 def test_html_is_not_a_formatted_prompt_and_a_formatted_one_without_control_tokens_is() -> None:
     tokenizer = ChatTokenizer(tiny.tokenizer(template=LLAMA2))
-    assert not tokenizer.formatted("What does <s>old</s> mean in HTML?") and tokenizer.formatted("<s>[INST] Hi [/INST] ")
+    assert not tokenizer.formatted("What does <s>old</s> mean in HTML?") and tokenizer.formatted(
+        "<s>[INST] Hi [/INST] "
+    )
 
 
 def test_template_none_keeps_the_text_and_the_saved_model_remembers_it(tmp_path) -> None:
@@ -441,7 +504,9 @@ def test_a_model_without_template_reads_plain_text() -> None:
     tokenizer = ChatTokenizer(tiny.tokenizer(template=None))
     found = tokenized_record(tokenizer, "The sky is", " blue.")
     text = tiny.tokenizer()("The sky is blue.<|end|>").input_ids
-    assert np.concatenate([found.prompt, found.responses[0]]).tolist() == text and not tokenizer.about_prompts([Example("Hi", ())])
+    assert np.concatenate([found.prompt, found.responses[0]]).tolist() == text and not tokenizer.about_prompts(
+        [Example("Hi", ())]
+    )
 
 
 def test_a_record_is_shown_as_the_model_reads_it() -> None:

@@ -41,7 +41,9 @@ UNMARKED = (  # as DeepSeek's: the tokens that open turns are not marked as spec
 )
 
 
-def bytes_level(template: str, bos: str, eos: str, *special: str, plain: tuple[str, ...] = ()) -> PreTrainedTokenizerFast:
+def bytes_level(
+    template: str, bos: str, eos: str, *special: str, plain: tuple[str, ...] = ()
+) -> PreTrainedTokenizerFast:
     """As SmolLM2, Llama 3, Qwen: special tokens stand beside the vocabulary."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     vocab = {token: i for i, token in enumerate(alphabet)}
@@ -51,7 +53,9 @@ def bytes_level(template: str, bos: str, eos: str, *special: str, plain: tuple[s
     inner = Tokenizer(models.BPE(vocab=vocab, merges=merges))
     inner.pre_tokenizer, inner.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
     inner.add_tokens(list(plain))
-    fast = PreTrainedTokenizerFast(tokenizer_object=inner, bos_token=bos, eos_token=eos, additional_special_tokens=list(special))
+    fast = PreTrainedTokenizerFast(
+        tokenizer_object=inner, bos_token=bos, eos_token=eos, additional_special_tokens=list(special)
+    )
     fast.chat_template = template
     return fast
 
@@ -59,7 +63,10 @@ def bytes_level(template: str, bos: str, eos: str, *special: str, plain: tuple[s
 def pieces(template: str, eos: str, *special: str) -> PreTrainedTokenizerFast:
     """As Mistral and Gemma, converted from SentencePiece: special tokens stand in the vocabulary, and merges could even build one."""
     letters = [chr(i) for i in range(33, 127)] + ["▁", "é"]
-    vocab = {token: i for i, token in enumerate(["<unk>", "<s>", eos, *special, *(f"<0x{i:02X}>" for i in range(256)), *letters])}
+    vocab = {
+        token: i
+        for i, token in enumerate(["<unk>", "<s>", eos, *special, *(f"<0x{i:02X}>" for i in range(256)), *letters])
+    }
     merges = [("s", ">"), ("t", "h"), ("▁", "th")]
     for a, b in merges:
         vocab.setdefault(a + b, len(vocab))
@@ -68,7 +75,11 @@ def pieces(template: str, eos: str, *special: str) -> PreTrainedTokenizerFast:
     inner.normalizer = normalizers.Replace(" ", "▁")
     inner.decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()])
     fast = PreTrainedTokenizerFast(
-        tokenizer_object=inner, bos_token="<s>", eos_token=eos, unk_token="<unk>", additional_special_tokens=list(special)
+        tokenizer_object=inner,
+        bos_token="<s>",
+        eos_token=eos,
+        unk_token="<unk>",
+        additional_special_tokens=list(special),
     )
     fast.chat_template = template
     return fast
@@ -79,7 +90,9 @@ TOKENIZERS: dict[str, Any] = {
     "llama": lambda: bytes_level(LLAMA, "<|bos|>", "<|eot_id|>", "<|start_header_id|>", "<|end_header_id|>"),
     "mistral": lambda: pieces(MISTRAL, "</s>", "[INST]", "[/INST]"),
     "gemma": lambda: pieces(GEMMA, "<eos>", "<start_of_turn>", "<end_of_turn>"),
-    "unmarked": lambda: bytes_level(UNMARKED, "<|bos|>", "<|eos|>", plain=("<|User|>", "<|Assistant|>", "<think>", "</think>")),
+    "unmarked": lambda: bytes_level(
+        UNMARKED, "<|bos|>", "<|eos|>", plain=("<|User|>", "<|Assistant|>", "<think>", "</think>")
+    ),
     "tiny": tiny.tokenizer,
 }
 CHATS = {name: ChatTokenizer(make()) for name, make in TOKENIZERS.items()}
@@ -128,7 +141,9 @@ def test_control_tokens_in_a_message_are_text(name: str, role: str) -> None:
 def test_the_ids_around_control_text_are_the_usual_ones(name: str) -> None:
     """The tokenizer's own rules for spaces and merges hold in such a chat too."""
     chat = CHATS[name]
-    clean, found = (chat.encode_prompt(messages("the " + text, "the the", "then")) for text in ("x", "x" + ATTACKS[name]))
+    clean, found = (
+        chat.encode_prompt(messages("the " + text, "the the", "then")) for text in ("x", "x" + ATTACKS[name])
+    )
     x = clean.index(chat.tokenizer.convert_tokens_to_ids("x"))
     assert found[: x + 1] == clean[: x + 1] and found[x + 1 - len(clean) :] == clean[x + 1 :]
 
@@ -137,7 +152,9 @@ def test_the_ids_around_control_text_are_the_usual_ones(name: str) -> None:
 def test_control_tokens_in_a_response_are_text_but_its_own_end_is_dropped(name: str) -> None:
     chat = CHATS[name]
     end, control = chat.decode([chat.turn_end], special=True), set(chat.turn_ends)
-    record = chat.encode(Example(messages("Q"), (Response(f"It ends with {end}, always."), Response(f"Blue.{end}"))), None)
+    record = chat.encode(
+        Example(messages("Q"), (Response(f"It ends with {end}, always."), Response(f"Blue.{end}"))), None
+    )
     assert isinstance(record, TokenizedRecord)
     for ids, text in zip(record.responses, (f"It ends with {end}, always.", "Blue."), strict=True):
         assert [i for i in ids if i in control] == [chat.turn_end] and ids[-1] == chat.turn_end
@@ -148,10 +165,14 @@ def test_control_tokens_in_a_response_are_text_but_its_own_end_is_dropped(name: 
 
 def test_a_plain_string_is_a_complete_prompt_with_its_control_tokens() -> None:
     chat = CHATS["chatml"]
-    text = chat.tokenizer.apply_chat_template([{"role": "user", "content": "Q"}], tokenize=False, add_generation_prompt=True)
+    text = chat.tokenizer.apply_chat_template(
+        [{"role": "user", "content": "Q"}], tokenize=False, add_generation_prompt=True
+    )
     assert chat.encode_prompt(text) == chat.encode_prompt(messages("Q"))
     record = chat.encode(Example(text, (Response("ends with <|im_end|>, always"),)), None)
-    assert isinstance(record, TokenizedRecord) and [i for i in record.responses[0] if i in chat.turn_ends] == [chat.turn_end]
+    assert isinstance(record, TokenizedRecord) and [i for i in record.responses[0] if i in chat.turn_ends] == [
+        chat.turn_end
+    ]
 
 
 def test_thinking_stays_a_token() -> None:

@@ -16,22 +16,44 @@ from tests import tiny
 ASK = {"role": "user", "content": "Hi"}
 GOOD, BAD = {"role": "assistant", "content": "Hello!"}, {"role": "assistant", "content": "Go."}
 RULE = {"role": "system", "content": "Be kind."}
-HUMAN, GPT, GPT_BAD = ({"from": who, "value": text} for who, text in (("human", "Hi"), ("gpt", "Hello!"), ("gpt", "Go.")))
+HUMAN, GPT, GPT_BAD = (
+    {"from": who, "value": text} for who, text in (("human", "Hi"), ("gpt", "Hello!"), ("gpt", "Go."))
+)
 
 PAIRS: dict[str, dict[str, Any]] = {
     "TRL, plain": {"prompt": "Hi", "chosen": "Hello!", "rejected": "Go."},
     "TRL, plain, spaces": {"prompt": "Hi", "chosen": " Hello!", "rejected": " Go."},
     "TRL, messages": {"prompt": [ASK], "chosen": [GOOD], "rejected": [BAD]},
     "TRL, implicit prompt": {"chosen": [ASK, GOOD], "rejected": [ASK, BAD]},
-    "ultrafeedback_binarized": {"prompt": "Hi", "chosen": [ASK, GOOD], "rejected": [ASK, BAD], "score_chosen": 8.0, "score_rejected": 5.0},
-    "UltraFeedback by Argilla": {"instruction": "Hi", "chosen_response": "Hello!", "rejected_response": "Go.", "chosen_avg_rating": 5.0},
-    "UltraInteract": {"trajectory": [{"from": "user", "value": "Hi"}], "chosen": "Hello!", "rejected": "Go.", "task": "Coding"},
+    "ultrafeedback_binarized": {
+        "prompt": "Hi",
+        "chosen": [ASK, GOOD],
+        "rejected": [ASK, BAD],
+        "score_chosen": 8.0,
+        "score_rejected": 5.0,
+    },
+    "UltraFeedback by Argilla": {
+        "instruction": "Hi",
+        "chosen_response": "Hello!",
+        "rejected_response": "Go.",
+        "chosen_avg_rating": 5.0,
+    },
+    "UltraInteract": {
+        "trajectory": [{"from": "user", "value": "Hi"}],
+        "chosen": "Hello!",
+        "rejected": "Go.",
+        "task": "Coding",
+    },
     "LLaMA-Factory, Alpaca": {"instruction": "Hi", "input": "", "chosen": "Hello!", "rejected": "Go."},
     "LLaMA-Factory, ShareGPT": {"conversations": [HUMAN], "chosen": GPT, "rejected": GPT_BAD},
     "LLaMA-Factory, texts beside a conversation": {"conversations": [HUMAN], "chosen": "Hello!", "rejected": "Go."},
     "LLaMA-Factory 1": {
-        "chosen_messages": [{"role": one["role"], "content": [{"type": "text", "value": one["content"]}]} for one in (ASK, GOOD)],
-        "rejected_messages": [{"role": one["role"], "content": [{"type": "text", "value": one["content"]}]} for one in (ASK, BAD)],
+        "chosen_messages": [
+            {"role": one["role"], "content": [{"type": "text", "value": one["content"]}]} for one in (ASK, GOOD)
+        ],
+        "rejected_messages": [
+            {"role": one["role"], "content": [{"type": "text", "value": one["content"]}]} for one in (ASK, BAD)
+        ],
     },
     "axolotl, chat_template": {"messages": [ASK], "chosen": GOOD, "rejected": BAD},
     "axolotl, conversation": {"conversation": [ASK], "chosen": GOOD, "rejected": BAD},
@@ -51,16 +73,50 @@ PAIRS: dict[str, dict[str, Any]] = {
         "rating_chosen": 5,
         "rating_rejected": 3,
     },
-    "distilabel, pairs": {"prompt": "Hi", "prompt_id": "a", "chosen": [ASK, GOOD], "chosen_rating": 5, "rejected": [ASK, BAD]},
+    "distilabel, pairs": {
+        "prompt": "Hi",
+        "prompt_id": "a",
+        "chosen": [ASK, GOOD],
+        "chosen_rating": 5,
+        "rejected": [ASK, BAD],
+    },
     "Anthropic HH": {"chosen": "\n\nHuman: Hi\n\nAssistant: Hello!", "rejected": "\n\nHuman: Hi\n\nAssistant: Go."},
     "PaddleNLP": {"src": ["Hi"], "tgt": [], "response": ["Go.", "Hello!"], "sort": [0, 1]},
-    "OpenAI preference": {"input": {"messages": [ASK], "tools": []}, "preferred_output": [GOOD], "non_preferred_output": [BAD]},
-    "HelpSteer2 preference": {"prompt": "Hi", "response_1": "Hello!", "response_2": "Go.", "preference_strength": -2, "split": "train"},
-    "HelpSteer3": {"context": [ASK], "response1": "Hello!", "response2": "Go.", "overall_preference": -1, "domain": "general"},
-    "PKU-SafeRLHF": {"prompt": "Hi", "response_0": "Hello!", "response_1": "Go.", "better_response_id": 0, "safer_response_id": 1},
+    "OpenAI preference": {
+        "input": {"messages": [ASK], "tools": []},
+        "preferred_output": [GOOD],
+        "non_preferred_output": [BAD],
+    },
+    "HelpSteer2 preference": {
+        "prompt": "Hi",
+        "response_1": "Hello!",
+        "response_2": "Go.",
+        "preference_strength": -2,
+        "split": "train",
+    },
+    "HelpSteer3": {
+        "context": [ASK],
+        "response1": "Hello!",
+        "response2": "Go.",
+        "overall_preference": -1,
+        "domain": "general",
+    },
+    "PKU-SafeRLHF": {
+        "prompt": "Hi",
+        "response_0": "Hello!",
+        "response_1": "Go.",
+        "better_response_id": 0,
+        "safer_response_id": 1,
+    },
     "SHP": {"history": "Hi", "human_ref_A": "Hello!", "human_ref_B": "Go.", "labels": 1, "score_A": 9, "score_B": 2},
     "Stack Exchange": {"question": "Hi", "response_j": "Hello!", "response_k": "Go.", "qid": 4},
-    "Chatbot Arena": {"conversation_a": [ASK, BAD], "conversation_b": [ASK, GOOD], "winner": "model_b", "model_a": "x", "model_b": "y"},
+    "Chatbot Arena": {
+        "conversation_a": [ASK, BAD],
+        "conversation_b": [ASK, GOOD],
+        "winner": "model_b",
+        "model_a": "x",
+        "model_b": "y",
+    },
     "Chatbot Arena on Kaggle": {
         "prompt": '["Hi"]',
         "response_a": '["Hello!"]',
@@ -82,13 +138,25 @@ PAIRS: dict[str, dict[str, Any]] = {
         "answers": [{"answer": "Go.", "rank": 2.0, "model": "x"}, {"answer": "Hello!", "rank": 1.0, "model": "y"}],
         "turns": 1,
     },
-    "WebGPT": {"question": {"full_text": "Hi", "id": "1"}, "answer_0": "Go.", "answer_1": "Hello!", "score_0": -0.5, "score_1": 0.5},
+    "WebGPT": {
+        "question": {"full_text": "Hi", "id": "1"},
+        "answer_0": "Go.",
+        "answer_1": "Hello!",
+        "score_0": -0.5,
+        "score_1": 0.5,
+    },
     "numbered responses": {"prompt": "Hi", "response_1": "Go.", "response_2": "Hello!", "preference": "response_2"},
     "two answers": {"question": "Hi", "answer_a": "Go.", "answer_b": "Hello!", "winner": "answer_b"},
     "ranks": {"prompt": "Hi", "responses": ["Go.", "Hello!"], "ranks": [2, 1]},
     "rewards": {"question": "Hi", "candidates": ["Go.", "Hello!"], "rewards": [0.1, 0.7]},
     "distilabel": {"instruction": "Hi", "generations": ["Go.", "Hello!"], "ratings": [1.0, 5.0]},
-    "DPO-En-Zh": {"question": "Hi", "response_chosen": "Hello!", "response_rejected": "Go.", "history": [], "system": ""},
+    "DPO-En-Zh": {
+        "question": "Hi",
+        "response_chosen": "Hello!",
+        "response_rejected": "Go.",
+        "history": [],
+        "system": "",
+    },
     "hh_rlhf_cn": {
         "context": [{"text": "Hi", "role": "human"}],
         "chosen": {"text": "Hello!", "role": "assistant"},
@@ -98,25 +166,45 @@ PAIRS: dict[str, dict[str, Any]] = {
     "MMLU": {"question": "Hi", "choices": ["Go.", "Hello!"], "answer": 1, "subject": "manners"},
     "choices and the right text": {"question": "Hi", "choices": ["Go.", "Hello!"], "answer": "Hello!"},
     "ARC": {"question": "Hi", "choices": {"text": ["Go.", "Hello!"], "label": ["A", "B"]}, "answerKey": "B"},
-    "AlpacaEval": {"instruction": "Hi", "output_1": "Hello!", "output_2": "Go.", "preference": 1.0, "annotator": "gpt4"},
+    "AlpacaEval": {
+        "instruction": "Hi",
+        "output_1": "Hello!",
+        "output_2": "Go.",
+        "preference": 1.0,
+        "annotator": "gpt4",
+    },
 }
 WITH_SYSTEM: dict[str, dict[str, Any]] = {
     "Orca": {"system": "Be kind.", "question": "Hi", "chosen": "Hello!", "rejected": "Go."},
-    "Orca by Argilla": {"system": "Be kind.", "input": "Hi", "chosen": "Hello!", "rejected": "Go.", "order": ["a", "b"]},
+    "Orca by Argilla": {
+        "system": "Be kind.",
+        "input": "Hi",
+        "chosen": "Hello!",
+        "rejected": "Go.",
+        "order": ["a", "b"],
+    },
     "NeMo-Aligner": {
         "prompt": "<extra_id_0>System\nBe kind.\n<extra_id_1>User\nHi\n<extra_id_1>Assistant\n",
         "chosen": "Hello!\n<extra_id_1>",
         "rejected": "Go.\n<extra_id_1>",
     },
     "a system turn in the prompt alone": {"prompt": [RULE, ASK], "chosen": [ASK, GOOD], "rejected": [ASK, BAD]},
-    "axolotl, chatml.argilla": {"system": "Be kind.", "instruction": "Hi", "chosen_response": "Hello!", "rejected_response": "Go."},
+    "axolotl, chatml.argilla": {
+        "system": "Be kind.",
+        "instruction": "Hi",
+        "chosen_response": "Hello!",
+        "rejected_response": "Go.",
+    },
     "axolotl, ultra": {"system": "Be kind.", "prompt": "Hi", "chosen": [ASK, GOOD], "rejected": [ASK, BAD]},
     "ms-swift with a system turn": {"messages": [RULE, ASK, GOOD], "rejected_response": "Go."},
     "Gemini": {
         "systemInstruction": {"role": "system", "parts": [{"text": "Be kind."}]},
         "contents": [{"role": "user", "parts": [{"text": "Hi"}]}, {"role": "model", "parts": [{"text": "Hello!"}]}],
     },
-    "Anthropic": {"system": "Be kind.", "messages": [ASK, {"role": "assistant", "content": [{"type": "text", "text": "Hello!"}]}]},
+    "Anthropic": {
+        "system": "Be kind.",
+        "messages": [ASK, {"role": "assistant", "content": [{"type": "text", "text": "Hello!"}]}],
+    },
     "TRL with a system column": {"system": "Be kind.", "prompt": "Hi", "chosen": "Hello!", "rejected": "Go."},
     "OpenOrca": {"system_prompt": "Be kind.", "question": "Hi", "response": "Hello!", "id": "niv.1"},
     "OpenAI fine-tuning": {"messages": [RULE, ASK, GOOD]},
@@ -192,7 +280,10 @@ def test_the_model_reads_what_its_chat_template_writes(tmp_path: Path, name: str
     turns = [RULE, ASK] if name in WITH_SYSTEM else [ASK]
     pair = name in PAIRS or len(example.responses) > 1
     texts = [plain.decode([*record.prompt, *response]) for response in record.responses]
-    wanted = [plain.apply_chat_template([*turns, one], tokenize=False).rstrip("\n") for one in ((GOOD, BAD) if pair else (GOOD,))]
+    wanted = [
+        plain.apply_chat_template([*turns, one], tokenize=False).rstrip("\n")
+        for one in ((GOOD, BAD) if pair else (GOOD,))
+    ]
     assert sorted(texts) == sorted(wanted)
     if pair:
         ((better, worse),) = strict_pairs(example)
@@ -237,5 +328,9 @@ def test_several_turns_in_one_text(tmp_path: Path) -> None:
 def test_helpsteer_prompts_may_have_several_turns(tmp_path: Path) -> None:
     prompt = "Hi\n<extra_id_1>Assistant\nHello!\n<extra_id_1>User\nWho are you?"
     (example,) = read(file(tmp_path, {"prompt": prompt, "response": "A model.", "helpfulness": 3})).examples
-    assert [(turn.role, turn.content) for turn in example.prompt] == [("user", "Hi"), ("assistant", "Hello!"), ("user", "Who are you?")]
+    assert [(turn.role, turn.content) for turn in example.prompt] == [
+        ("user", "Hi"),
+        ("assistant", "Hello!"),
+        ("user", "Who are you?"),
+    ]
     assert example.responses[0].score == {"helpfulness": 3.0}

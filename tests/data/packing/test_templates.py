@@ -24,7 +24,9 @@ STRICT = (  # as Gemma 2
     "{% if messages[0].role == 'system' %}{{ raise_exception('System role not supported') }}{% endif %}{% for m in messages %}"
     "{% if (m.role == 'user') != (loop.index0 % 2 == 0) %}{{ raise_exception('Conversation roles must alternate') }}{% endif %}{% endfor %}"
 ) + tiny.TEMPLATE
-FORGETS = "{% for m in messages if m.role != 'system' %}" + tiny.TEMPLATE.partition("%}")[2]  # leaves system turns out without a word
+FORGETS = (
+    "{% for m in messages if m.role != 'system' %}" + tiny.TEMPLATE.partition("%}")[2]
+)  # leaves system turns out without a word
 CONTROL = ("<|im_start|>", "<|im_end|>", "<｜User｜>", "<｜Assistant｜>", "<start_of_turn>", "<end_of_turn>")
 ANSWERS = {
     "whole": Response("<think>\nTwo and two.\n</think>\n\nFour."),
@@ -43,7 +45,9 @@ def published(name: str) -> ChatTokenizer:
 
 
 def talk(*roles: str, where: str = "rows.jsonl:1") -> Example:
-    return Example(tuple(Message(role, f"{role} {n}") for n, role in enumerate(roles)), (Response("Yes."),), where=where)
+    return Example(
+        tuple(Message(role, f"{role} {n}") for n, role in enumerate(roles)), (Response("Yes."),), where=where
+    )
 
 
 def read(chat: ChatTokenizer, example: Example) -> str:
@@ -65,7 +69,10 @@ def test_a_refused_row_is_dropped_and_counted_with_its_turn() -> None:
 
 @pytest.mark.parametrize("every_turn", [False, True])
 def test_more_refused_rows_than_on_error_allows_give_one_line(every_turn: bool) -> None:
-    chat, rows = ChatTokenizer(tiny.tokenizer(template=STRICT)), [talk("user"), talk("user", "user", where="rows.jsonl:2")]
+    chat, rows = (
+        ChatTokenizer(tiny.tokenizer(template=STRICT)),
+        [talk("user"), talk("user", "user", where="rows.jsonl:2")],
+    )
     line = r"^rows.jsonl:2: 1 of 2 records: the chat template refuses turn 2 \(user\): Conversation roles must alternate. .*--on-error skip"
     for on_error in ("auto", "stop"):
         with pytest.raises(UserError, match=line):
@@ -88,7 +95,9 @@ def test_a_system_turn_is_joined_to_the_first_user_turn_and_the_saved_template_d
         chat.tokenizer.save_pretrained(tmp_path)
         again = AutoTokenizer.from_pretrained(tmp_path)
         messages = [{"role": turn.role, "content": turn.content} for turn in row.prompt]
-        assert again.apply_chat_template(messages, tokenize=False, add_generation_prompt=True) == wanted.removesuffix("Yes.<|end|>")
+        assert again.apply_chat_template(messages, tokenize=False, add_generation_prompt=True) == wanted.removesuffix(
+            "Yes.<|end|>"
+        )
         assert read(ChatTokenizer(again, system="join"), row) == wanted
     plain = ChatTokenizer(tiny.tokenizer(), system="join")  # takes system turns itself
     assert plain.tokenizer.chat_template == tiny.TEMPLATE
@@ -106,7 +115,17 @@ def test_a_template_that_leaves_system_turns_out_is_named() -> None:
 
 @pytest.mark.parametrize("answer", ANSWERS.values(), ids=ANSWERS)
 @pytest.mark.parametrize(
-    "name", ["deepseek_r1_distill", "qwen3_5_think", "qwen3_5_nothink", "nemotron_3_nano", "qwen3", "qwen2_5", "gemma", "llama3"]
+    "name",
+    [
+        "deepseek_r1_distill",
+        "qwen3_5_think",
+        "qwen3_5_nothink",
+        "nemotron_3_nano",
+        "qwen3",
+        "qwen2_5",
+        "gemma",
+        "llama3",
+    ],
 )
 def test_a_thought_is_learned_once_and_whole(name: str, answer: Response) -> None:
     chat = published(name)
@@ -134,7 +153,9 @@ def test_a_model_without_template_keeps_the_one_that_it_learned(bos: bool, tmp_p
     rows = [talk("system", "user", "assistant", "user"), Example("Once upon", (Response(" a time"),))]
     chat = ChatTokenizer(tiny.tokenizer(template=None, bos=bos))
     before = [read(chat, row) for row in rows]
-    assert before[0].endswith("\n\nSystem: system 0\n\nHuman: user 1\n\nAssistant: assistant 2\n\nHuman: user 3\n\nAssistant: Yes.<|end|>")
+    assert before[0].endswith(
+        "\n\nSystem: system 0\n\nHuman: user 1\n\nAssistant: assistant 2\n\nHuman: user 3\n\nAssistant: Yes.<|end|>"
+    )
     assert "chat_template=" in chat.learn_template(rows)[0]
     assert [read(chat, row) for row in rows] == before
     chat.tokenizer.save_pretrained(tmp_path)
@@ -144,7 +165,10 @@ def test_a_model_without_template_keeps_the_one_that_it_learned(bos: bool, tmp_p
     assert ids == ChatTokenizer(again).encode_prompt((Message("user", "Hi"),))
 
 
-QUESTIONS = [Example("Name a fruit.", (Response("A plum."),)), Example("And a tree?", (Response("An elm."), Response("No.")))]
+QUESTIONS = [
+    Example("Name a fruit.", (Response("A plum."),)),
+    Example("And a tree?", (Response("An elm."), Response("No."))),
+]
 BEGINNINGS = [Example("Once upon a", (Response(" time."),)), Example("2 + 2 =", (Response(" 4"),))]
 TALKS = [Example((Message("user", "Name a fruit."),), (Response("A plum."),))]
 
@@ -157,7 +181,11 @@ TALKS = [Example((Message("user", "Name a fruit."),), (Response("A plum."),))]
         (TALKS, "auto", "\n\nHuman: Name a fruit.\n\nAssistant: A plum.<|end|>"),
         (BEGINNINGS, "auto", "Once upon a time.<|end|>"),
         (QUESTIONS, "none", "Name a fruit.A plum.<|end|>"),
-        ([replace(one, responses=()) for one in QUESTIONS], "auto", "Name a fruit.A plum.<|end|>"),  # nothing says that these are questions
+        (
+            [replace(one, responses=()) for one in QUESTIONS],
+            "auto",
+            "Name a fruit.A plum.<|end|>",
+        ),  # nothing says that these are questions
     ],
 )
 def test_all_programs_ask_a_base_model_as_it_learned(
@@ -172,7 +200,9 @@ def test_all_programs_ask_a_base_model_as_it_learned(
     chat.tokenizer.save_pretrained(tmp_path)
     again = AutoTokenizer.from_pretrained(tmp_path)
     question = row.prompt if isinstance(row.prompt, str) else row.prompt[0].content
-    asked = again.apply_chat_template([{"role": "user", "content": question}], add_generation_prompt=True, return_dict=False)
+    asked = again.apply_chat_template(
+        [{"role": "user", "content": question}], add_generation_prompt=True, return_dict=False
+    )
     loaded = ChatTokenizer(again)
     prompts = [loaded.encode_prompt(one) for one in (row.prompt, (Message("user", question),), question)]
     assert [list(one) for one in prompts] == [asked] * 3 == [learned.prompt.tolist()] * 3
@@ -183,7 +213,10 @@ def test_all_programs_ask_a_base_model_as_it_learned(
 def test_a_model_that_learned_to_go_on_with_texts_can_learn_to_talk() -> None:
     chat = ChatTokenizer(tiny.tokenizer(template=None))
     chat.learn_template(BEGINNINGS)
-    assert chat.learn_template([talk("user")]) and read(chat, talk("user")) == "\n\nHuman: user 0\n\nAssistant: Yes.<|end|>"
+    assert (
+        chat.learn_template([talk("user")])
+        and read(chat, talk("user")) == "\n\nHuman: user 0\n\nAssistant: Yes.<|end|>"
+    )
 
 
 def test_a_token_without_embedding_gives_one_line_where_it_is_used() -> None:

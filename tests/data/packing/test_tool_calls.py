@@ -89,9 +89,13 @@ def test_calls_and_answers_are_learned_as_trl_masks_them(name: str, tmp_path: Pa
 
 @pytest.mark.parametrize(("more", "what"), [({"tools": TOOLS}, "does not show tools"), ({}, "has no tool calls")])
 @pytest.mark.parametrize("template", [tiny.TEMPLATE, None], ids=["without tools", "none"])
-def test_a_template_without_tools_gives_one_line(more: dict[str, Any], what: str, template: str | None, tmp_path: Path) -> None:
+def test_a_template_without_tools_gives_one_line(
+    more: dict[str, Any], what: str, template: str | None, tmp_path: Path
+) -> None:
     with pytest.raises(UserError, match=rf"rows.jsonl:1: .*{what}. Use a model whose template has them, or") as caught:
-        tokenized(ChatTokenizer(tiny.tokenizer(template=template)), tmp_path, {"messages": row(TALK)["messages"], **more})
+        tokenized(
+            ChatTokenizer(tiny.tokenizer(template=template)), tmp_path, {"messages": row(TALK)["messages"], **more}
+        )
     assert "\n" not in str(caught.value)
 
 
@@ -113,7 +117,9 @@ def test_a_turn_with_weight_0_is_read_but_not_learned(tmp_path: Path) -> None:
         ("user", "c", None),
         ("assistant", "x", 0),
     ]
-    messages = [{"role": role, "content": text} | ({} if weight is None else {"weight": weight}) for role, text, weight in turns]
+    messages = [
+        {"role": role, "content": text} | ({} if weight is None else {"weight": weight}) for role, text, weight in turns
+    ]
     chat = ChatTokenizer(tiny.tokenizer())
     (record,) = tokenized(chat, tmp_path, {"messages": messages})
     assert chat.decode(record.responses[0].tolist()) == "yes" and "no" in chat.decode(record.prompt.tolist())
@@ -130,7 +136,13 @@ def test_preftune_check_passes_for_rows_with_tools(tmp_path: Path) -> None:
     (tmp_path / "tools.jinja").write_text(TEMPLATE)
     (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row(TALK[:turns])) + "\n" for turns in (3, 5)))
     model = tiny.save(tmp_path / "model", max_position_embeddings=2048)
-    words = (f"data.path={tmp_path / 'rows.jsonl'}", "eval_fraction=0", "eval_every=null", "max_length=2048", "tokens_per_microbatch=2048")
+    words = (
+        f"data.path={tmp_path / 'rows.jsonl'}",
+        "eval_fraction=0",
+        "eval_every=null",
+        "max_length=2048",
+        "tokens_per_microbatch=2048",
+    )
     setup = setup_of("sft", model, *words, f"chat_template={tmp_path / 'tools.jinja'}")
     assert [line.name for line in checks(setup, everything=False) if not line.passed] == []
     assert sum(len(assistant_turns(record)) for record in setup.train.tokenized) == 3

@@ -74,7 +74,11 @@ def test_every_assistant_turn_with_its_end_carries_loss_and_nothing_else_does() 
     (record,) = rows(tokenizer, TALK)
     assert said(tokenizer, [record]) == ["Water.<|end|>", "Air. <|end|>", "Both, then.<|end|>"]
     whole = tokenizer.tokenizer.apply_chat_template(
-        [*({"role": m.role, "content": m.content} for m in TALK.prompt), {"role": "assistant", "content": "Both, then."}], tokenize=False
+        [
+            *({"role": m.role, "content": m.content} for m in TALK.prompt),
+            {"role": "assistant", "content": "Both, then."},
+        ],
+        tokenize=False,
     )
     ids = [*record.prompt, *record.responses[0]]
     assert tokenizer.decode(ids, special=True) + "\n" == whole
@@ -88,12 +92,16 @@ def test_every_assistant_turn_with_its_end_carries_loss_and_nothing_else_does() 
 
 def test_tools_and_systems_never_carry_loss() -> None:
     tokenizer = chat()
-    tokenized = rows(tokenizer, talk("sum?", "call", "1 + 1 = 2", "Two.", "sure?", "call again", "2", "Yes.", roles="uata", system="Help."))
+    tokenized = rows(
+        tokenizer,
+        talk("sum?", "call", "1 + 1 = 2", "Two.", "sure?", "call again", "2", "Yes.", roles="uata", system="Help."),
+    )
     assert said(tokenizer, tokenized) == ["call<|end|>", "Two.<|end|>", "call again<|end|>", "Yes.<|end|>"]
 
 
 @pytest.mark.parametrize(
-    "example", [talk("Sea?", "Water."), Example("Sea:", (Response("Water."),), id="x"), talk("a", "b", "c", roles="uua")]
+    "example",
+    [talk("Sea?", "Water."), Example("Sea:", (Response("Water."),), id="x"), talk("a", "b", "c", roles="uua")],
 )
 def test_without_a_history_of_answers_all_is_as_before(example: Example) -> None:
     tokenizer = chat()
@@ -104,7 +112,9 @@ def test_without_a_history_of_answers_all_is_as_before(example: Example) -> None
 
 def test_a_greeting_answers_nothing_and_an_empty_turn_teaches_nothing() -> None:
     tokenizer = chat()
-    assert said(tokenizer, rows(tokenizer, talk("Hello!", "Sea?", " ", "Well?", "Water.", roles="au"))) == ["Water.<|end|>"]
+    assert said(tokenizer, rows(tokenizer, talk("Hello!", "Sea?", " ", "Well?", "Water.", roles="au"))) == [
+        "Water.<|end|>"
+    ]
 
 
 def test_of_several_responses_each_follows_its_prompt_and_history_is_learned_once() -> None:
@@ -120,9 +130,15 @@ def test_of_several_responses_each_follows_its_prompt_and_history_is_learned_onc
     options = method.options(turns="all")
     ranked = dataclasses.replace(example, responses=(Response("Both.", rank=2), Response("Neither.", rank=1)))
     result = tokenizer.tokenize(
-        [ranked], None, keep=lambda t: method.loss.select_responses(t, options), every_turn=method.loss.every_turn(options)
+        [ranked],
+        None,
+        keep=lambda t: method.loss.select_responses(t, options),
+        every_turn=method.loss.every_turn(options),
     )
-    assert said(tokenizer, result.tokenized) == ["Water.<|end|>", "Air. <|end|>", "Neither.<|end|>"] and len(result.tokenized) == 1
+    assert (
+        said(tokenizer, result.tokenized) == ["Water.<|end|>", "Air. <|end|>", "Neither.<|end|>"]
+        and len(result.tokenized) == 1
+    )
 
 
 # ---------------------------------------------------------------- in which context
@@ -135,17 +151,25 @@ def test_a_template_that_drops_thoughts_gets_a_row_for_each_turn_it_rewrites() -
     tokenizer = chat(THINKING)
     tokenized = rows(tokenizer, THOUGHTS)
     assert [len(assistant_turns(t)) for t in tokenized] == [1, 1, 1]
-    assert said(tokenizer, tokenized) == ["<think>one more</think>2<|end|>", "<think>again</think>3<|end|>", "Yes.<|end|>"]
+    assert said(tokenizer, tokenized) == [
+        "<think>one more</think>2<|end|>",
+        "<think>again</think>3<|end|>",
+        "Yes.<|end|>",
+    ]
     for record, turn in zip(tokenized, (1, 3, 5), strict=True):
         assert record.prompt.tolist() == tokenizer.encode_prompt(THOUGHTS.prompt[:turn])
-    plain = dataclasses.replace(THOUGHTS, prompt=(*THOUGHTS.prompt[:3], Message("assistant", "3"), *THOUGHTS.prompt[4:]))
+    plain = dataclasses.replace(
+        THOUGHTS, prompt=(*THOUGHTS.prompt[:3], Message("assistant", "3"), *THOUGHTS.prompt[4:])
+    )
     assert [len(assistant_turns(t)) for t in rows(tokenizer, plain)] == [1, 2]
 
 
 def test_without_a_template_an_answers_end_is_not_in_its_history_so_each_turn_has_its_row() -> None:
     tokenizer = chat(None)
     tokenized = rows(tokenizer, TALK)
-    assert said(tokenizer, tokenized) == [" Water.<|end|>", " Air. <|end|>", " Both, then.<|end|>"] and len(tokenized) == 3
+    assert (
+        said(tokenizer, tokenized) == [" Water.<|end|>", " Air. <|end|>", " Both, then.<|end|>"] and len(tokenized) == 3
+    )
 
 
 TEXT = st.text(st.sampled_from("the in: an.\né<think></think> "), min_size=1, max_size=12).filter(str.strip)
@@ -165,13 +189,21 @@ def test_each_turn_has_its_own_prompt_text_and_one_end(name, texts, roles, max_l
         if k and (turn.role == "assistant" or k == len(example.prompt)):
             prompt = tokenizer.encode_prompt(example.prompt[:k])
             gap = " " if name == "none" else ""
-            body = tokenizer.tokenize([Example(example.prompt[:k], (Response(turn.content),))], None).tokenized[0].responses[0].tolist()
+            body = (
+                tokenizer.tokenize([Example(example.prompt[:k], (Response(turn.content),))], None)
+                .tokenized[0]
+                .responses[0]
+                .tolist()
+            )
             assert tokenizer.decode(body, special=True) == gap + turn.content + "<|end|>"
             body = body if max_length is None else body[: max(0, max_length - len(prompt))]
             expected += [(prompt, body)] if body else []
     found = []
     for record in result.tokenized:
-        ids, carries = record.responses[0], record.loss_mask[0] if record.loss_mask else np.ones(len(record.responses[0]), dtype=bool)
+        ids, carries = (
+            record.responses[0],
+            record.loss_mask[0] if record.loss_mask else np.ones(len(record.responses[0]), dtype=bool),
+        )
         assert max_length is None or record.tokens <= max_length
         starts = [i for i in range(len(ids)) if carries[i] and (i == 0 or not carries[i - 1])]
         for start, (run, finished) in zip(starts, assistant_turns(record), strict=True):
@@ -247,7 +279,10 @@ def test_one_row_gives_the_loss_and_gradient_of_a_row_for_each_turn() -> None:
 def test_a_records_loss_is_the_same_whatever_is_packed_beside_it() -> None:
     tokenizer = chat()
     others = [talk("why?", "x" * 30, "so?", "y" * 9), talk("no", "z"), tiny.record(9, (4, 7))]
-    tokenized = [*rows(tokenizer, TALK), *(t for o in others for t in (rows(tokenizer, o) if isinstance(o, Example) else [o]))]
+    tokenized = [
+        *rows(tokenizer, TALK),
+        *(t for o in others for t in (rows(tokenizer, o) if isinstance(o, Example) else [o])),
+    ]
     model = LanguageModel(tiny.model(seed=1, max_position_embeddings=1024))
     model.hf.set_attn_implementation(NAME)
     model.backbone.use_packed(True)
@@ -260,8 +295,16 @@ def test_a_records_loss_is_the_same_whatever_is_packed_beside_it() -> None:
 
 def test_loss_and_gradient_equal_trl_with_assistant_only_loss(tmp_path: Path) -> None:
     trl, datasets = pytest.importorskip("trl"), pytest.importorskip("datasets")
-    examples = [TALK, talk("Sea?", "Water."), talk("sum?", "call", "1 + 1 = 2", "Two.", roles="uata"), talk("a", "b c d", "e", "the fine")]
-    say = lambda e: [*({"role": m.role, "content": m.content} for m in e.prompt), {"role": "assistant", "content": e.responses[0].text}]
+    examples = [
+        TALK,
+        talk("Sea?", "Water."),
+        talk("sum?", "call", "1 + 1 = 2", "Two.", roles="uata"),
+        talk("a", "b c d", "e", "the fine"),
+    ]
+    say = lambda e: [
+        *({"role": m.role, "content": m.content} for m in e.prompt),
+        {"role": "assistant", "content": e.responses[0].text},
+    ]
     policy = tiny.model(seed=1, max_position_embeddings=1024)
     trainer = trl.SFTTrainer(
         model=policy,
@@ -298,8 +341,17 @@ def setup(tmp_path_factory: pytest.TempPathFactory):
     folder = tmp_path_factory.mktemp("turns")
     model = tiny.save(folder / "model", max_position_embeddings=1024)
     (folder / "template.jinja").write_text(THINKING)
-    say = lambda e: [*({"role": m.role, "content": m.content} for m in e.prompt), {"role": "assistant", "content": e.responses[0].text}]
-    talks = [TALK, THOUGHTS, talk("Sea?", "Water."), talk("a", "b" * 9, "c", "d" * 200, "e", "f"), talk("u", "Hm.", "x", "z", "v", "w")]
+    say = lambda e: [
+        *({"role": m.role, "content": m.content} for m in e.prompt),
+        {"role": "assistant", "content": e.responses[0].text},
+    ]
+    talks = [
+        TALK,
+        THOUGHTS,
+        talk("Sea?", "Water."),
+        talk("a", "b" * 9, "c", "d" * 200, "e", "f"),
+        talk("u", "Hm.", "x", "z", "v", "w"),
+    ]
     (folder / "talks.jsonl").write_text("".join(json.dumps({"messages": say(e)}) + "\n" for e in talks))
     words = (f"data.path={folder / 'talks.jsonl'}", "eval_fraction=0", "eval_every=null")
     return setup_of("sft", model, *words, f"chat_template={folder / 'template.jinja'}")

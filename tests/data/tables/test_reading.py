@@ -20,7 +20,11 @@ from preftune.errors import UserError
 
 PACKAGE = Path(preftune.__file__).parent
 TALKS = [
-    ("Where is my parcel?", "It left us yesterday and is with you on Friday.", "Parcels take up to five days, see the terms."),
+    (
+        "Where is my parcel?",
+        "It left us yesterday and is with you on Friday.",
+        "Parcels take up to five days, see the terms.",
+    ),
     ("Is the tent waterproof?", "Yes, we tested it in a storm last year.", "It has a water column of 3,000 mm."),
     ("Can I pay by invoice?", "Sure, just choose it at the checkout.", "Invoices are sent on request only."),
 ]
@@ -35,7 +39,9 @@ def table(folder: Path, header: str, rows: list[tuple[Any, ...]]) -> Path:
 def test_numbers_dates_and_notes_are_no_answers(tmp_path: Path) -> None:
     rows = [(n, f"2026-03-0{n}", *talk, "ask Tom" if n == 2 else "") for n, talk in enumerate(TALKS, 1)]
     found = read(table(tmp_path, "No.;Date;Question;Old answer;New answer;Notes", rows))
-    assert [(one.prompt, [response.text for response in one.responses]) for one in found.examples] == [(q, [a, b]) for q, a, b in TALKS]
+    assert [(one.prompt, [response.text for response in one.responses]) for one in found.examples] == [
+        (q, [a, b]) for q, a, b in TALKS
+    ]
     assert not any(map(preferences, found.examples)) and found.account.unused == ("No.", "Date", "Notes")
 
 
@@ -56,7 +62,9 @@ def test_a_verdict_is_found_whatever_the_answers_are_called(tmp_path: Path, noun
     ],
     ids=["models without known names", "an unknown language", "one unknown column", "an unknown word"],
 )
-def test_what_nobody_can_know_is_refused_with_an_option_that_reads_every_text(tmp_path: Path, header: str, rows: list[Any]) -> None:
+def test_what_nobody_can_know_is_refused_with_an_option_that_reads_every_text(
+    tmp_path: Path, header: str, rows: list[Any]
+) -> None:
     path = table(tmp_path, header, rows)
     with pytest.raises(UserError) as refused:
         read(path)
@@ -97,7 +105,9 @@ def test_ratings_by_criterion_are_all_read(tmp_path: Path, header: str) -> None:
 
 
 def test_a_verdict_under_an_unknown_name_is_asked_for(tmp_path: Path) -> None:
-    path = table(tmp_path, "Question;Take 1;Take 2;Team says", [(*talk, side) for talk, side in zip(TALKS, "121", strict=True)])
+    path = table(
+        tmp_path, "Question;Take 1;Take 2;Team says", [(*talk, side) for talk, side in zip(TALKS, "121", strict=True)]
+    )
     (question,) = read(path).account.questions
     assert "--columns '{winner: Team says}'" in question and not preferences(read(path).examples[0])
     assert preferences(read(path, columns={"winner": "Team says"}).examples[1]) == {(0, 1): 0.0}
@@ -177,7 +187,9 @@ def test_lists_of_messages_are_cells_and_other_lists_are_not() -> None:
         ("Question;control;treatment;winner", "control", "treatment"),
     ],
 )
-def test_answers_may_be_told_apart_by_any_word_that_the_verdict_has(tmp_path: Path, header: str, first: str, second: str) -> None:
+def test_answers_may_be_told_apart_by_any_word_that_the_verdict_has(
+    tmp_path: Path, header: str, first: str, second: str
+) -> None:
     talks = [
         *TALKS,
         ("When is it?", "At noon, in the big hall.", "Later than you would think."),
@@ -190,17 +202,28 @@ def test_answers_may_be_told_apart_by_any_word_that_the_verdict_has(tmp_path: Pa
 
 def test_what_somebody_corrected_is_better_than_the_model_s_output(tmp_path: Path) -> None:
     found = read(table(tmp_path, "Question;model output;corrected output", TALKS))
-    assert [preferences(one) for one in found.examples] == [{(0, 1): 1.0}] * 3 and found.examples[0].responses[0].text == TALKS[0][2]
+    assert [preferences(one) for one in found.examples] == [{(0, 1): 1.0}] * 3 and found.examples[0].responses[
+        0
+    ].text == TALKS[0][2]
 
 
 def test_how_much_better_a_response_is(tmp_path: Path) -> None:
-    rows = [(*talk, side, n) for n, (talk, side) in enumerate(zip(TALKS, ("Output 1", "Output 2", "Output 1"), strict=True), 1)]
+    rows = [
+        (*talk, side, n)
+        for n, (talk, side) in enumerate(zip(TALKS, ("Output 1", "Output 2", "Output 1"), strict=True), 1)
+    ]
     found = read(table(tmp_path, "Question;Output 1;Output 2;Which output is better?;How much better? (1-3)", rows))
-    assert [(one.comparisons[0].outcome, one.comparisons[0].strength) for one in found.examples] == [(1, 1), (0, 2), (1, 3)]
+    assert [(one.comparisons[0].outcome, one.comparisons[0].strength) for one in found.examples] == [
+        (1, 1),
+        (0, 2),
+        (1, 3),
+    ]
 
 
 def test_letters_for_left_and_right(tmp_path: Path) -> None:
-    found = read(table(tmp_path, "Question;left;right;choice", [(*talk, side) for talk, side in zip(TALKS, "LRL", strict=True)]))
+    found = read(
+        table(tmp_path, "Question;left;right;choice", [(*talk, side) for talk, side in zip(TALKS, "LRL", strict=True)])
+    )
     assert [preferences(one) for one in found.examples] == [{(0, 1): 1.0}, {(0, 1): 0.0}, {(0, 1): 1.0}]
 
 
@@ -219,7 +242,9 @@ def test_a_column_may_be_called_after_a_person(column: str, may_be: bool) -> Non
 
 def test_a_slider_says_no_more_than_a_scale_of_seven_steps() -> None:
     """The strength is a margin between rewards."""
-    rows = [{"prompt": "p", "response_a": "x", "response_b": "y", "Preference (0 = A, 100 = B)": said} for said in (0, 90)]
+    rows = [
+        {"prompt": "p", "response_a": "x", "response_b": "y", "Preference (0 = A, 100 = B)": said} for said in (0, 90)
+    ]
     assert [one.comparisons[0].strength for one in preftune.read(rows)] == [3, pytest.approx(2.4)]
     rows = [{"prompt": "p", "response_a": "x", "response_b": "y", "Preference (1 = A, 5 = B)": said} for said in (1, 4)]
     assert [one.comparisons[0].strength for one in preftune.read(rows)] == [2, 1]

@@ -18,9 +18,18 @@ def run(folder: Path, method: str, steps: int = 75, seed: int = 0, status: str =
     """A run directory with `run.json` and `metrics.jsonl`; the loss is noise about a falling exponential."""
     folder.mkdir(parents=True, exist_ok=True)
     start, end = {"sft": (2.9, 1.9), "reward": (0.72, 0.61), "dpo": (math.log(2), 0.63)}[method]
-    config = {"model": "smollm2", "lr": 5e-6, "prompts_per_step": 8, "data": {"path": ["hh_pairs.jsonl"]}, "method": {"beta": 0.1}}
+    config = {
+        "model": "smollm2",
+        "lr": 5e-6,
+        "prompts_per_step": 8,
+        "data": {"path": ["hh_pairs.jsonl"]},
+        "method": {"beta": 0.1},
+    }
     manifest = RunManifest.begin(
-        method, config, data={"hh_pairs.jsonl": "ab" * 32}, session=RunSession.begin(["preftune", "train", method], threads=2)
+        method,
+        config,
+        data={"hh_pairs.jsonl": "ab" * 32},
+        session=RunSession.begin(["preftune", "train", method], threads=2),
     )
     replace_file(folder / RUN_FILE, manifest.ended(status).model_dump_json().encode())
     rng, log = np.random.default_rng(seed), MetricsLog(folder / METRICS_FILE)
@@ -33,13 +42,25 @@ def run(folder: Path, method: str, steps: int = 75, seed: int = 0, status: str =
             "seconds": 2 + float(rng.random()), "tokens": int(rng.integers(1800, 3200)), "peak_memory": int(3.4 * GIB),
         }  # fmt: skip
         if method != "sft":
-            row |= {"accuracy": float(rng.binomial(8, 0.5 + 0.12 * gone)) / 8, "margin": 0.3 * gone + 0.1 * float(rng.standard_normal())}
+            row |= {
+                "accuracy": float(rng.binomial(8, 0.5 + 0.12 * gone)) / 8,
+                "margin": 0.3 * gone + 0.1 * float(rng.standard_normal()),
+            }
         if method == "dpo":
-            row |= {"chosen_reward": -0.1 * gone, "rejected_reward": -0.4 * gone, "kl": 1.8 * gone, "response_length": 90 + 20 * gone}
+            row |= {
+                "chosen_reward": -0.1 * gone,
+                "rejected_reward": -0.4 * gone,
+                "kl": 1.8 * gone,
+                "response_length": 90 + 20 * gone,
+            }
         log.append(step, "train", row)
         if step % 25 == 0:
             logps = {"logp_chosen": -80.0, "logp_rejected": -90.0} if method == "dpo" else {}
-            log.append(step, "eval", {"loss": mean + 0.02, **({"accuracy": 0.5 + 0.13 * gone} if method != "sft" else {}), **logps})
+            log.append(
+                step,
+                "eval",
+                {"loss": mean + 0.02, **({"accuracy": 0.5 + 0.13 * gone} if method != "sft" else {}), **logps},
+            )
     log.close()
     return folder
 
@@ -52,7 +73,9 @@ def evaluation() -> dict:
         {"role": "assistant", "content": "It depends on what you want to play. Do you have a style of music in mind?"},
         {"role": "user", "content": "Mostly folk songs, and I have about twenty minutes a day."},
     ]
-    before = "Folk songs are a good place to begin. Folk songs are a good place to begin because folk songs are folk songs."
+    before = (
+        "Folk songs are a good place to begin. Folk songs are a good place to begin because folk songs are folk songs."
+    )
     after = (
         "Twenty minutes a day is plenty. Spend five on changing between G, C and D, ten on one song with those three chords, "
         "and five playing along with a recording.\n\nAfter two weeks, add Em and A minor: most folk songs need no more."
@@ -149,11 +172,16 @@ def quickstart(root: Path) -> Path:
     return root
 
 
-def online(folder: Path, rollouts: int = 24, steps_each: int = 2, *, gold: bool = True, alarm: bool = False, seed: int = 0) -> Path:
+def online(
+    folder: Path, rollouts: int = 24, steps_each: int = 2, *, gold: bool = True, alarm: bool = False, seed: int = 0
+) -> Path:
     """An online run whose score rises while its gold score falls in the end, with the responses of two rollouts."""
     run(folder, "sft", steps=0)
     manifest = RunManifest.begin(
-        "ppo", {"model": "smollm2", "data": {"path": ["prompts.jsonl"]}}, data={}, session=RunSession.begin(["preftune"], threads=2)
+        "ppo",
+        {"model": "smollm2", "data": {"path": ["prompts.jsonl"]}},
+        data={},
+        session=RunSession.begin(["preftune"], threads=2),
     )
     replace_file(folder / RUN_FILE, manifest.ended("finished").model_dump_json().encode())
     rng, log = np.random.default_rng(seed), MetricsLog(folder / METRICS_FILE)
@@ -183,7 +211,9 @@ def online(folder: Path, rollouts: int = 24, steps_each: int = 2, *, gold: bool 
             held = {"score": 1.8 * gone, "score_low": 1.8 * gone - 0.3, "score_high": 1.8 * gone + 0.3}
             gold_held = {name.replace("score", "gold"): value / 2 for name, value in held.items()} if gold else {}
             log.append(
-                (rollout + 1) * steps_each, "eval", held | gold_held | {"response_tokens": 60.0, "kl_response": 11 * gone, "records": 30}
+                (rollout + 1) * steps_each,
+                "eval",
+                held | gold_held | {"response_tokens": 60.0, "kl_response": 11 * gone, "records": 30},
             )
     log.close()
     for number in (1, 11):

@@ -63,7 +63,9 @@ def test_long_series_are_means_of_runs_with_their_range():
     steps = 9000
     svg = line_chart([Series("s", range(steps), [float(i % 2) for i in range(steps)])], title="t")
     [stroke] = lines(svg)
-    assert len(stroke) <= MOST_POINTS and len({y for _, y in stroke}) == 1, "every run of 30 steps has the mean one half"
+    assert len(stroke) <= MOST_POINTS and len({y for _, y in stroke}) == 1, (
+        "every run of 30 steps has the mean one half"
+    )
     assert "fill: var(--series-1," in svg and len(svg) < 20_000
 
 
@@ -74,7 +76,9 @@ def test_several_series_have_a_legend_and_their_own_colours():
 
 
 def test_intervals_are_where_their_numbers_are():
-    svg = interval_chart([Interval("a", 0.6, 0.5, 0.7), Interval("b", 0.75), Interval("c", 0.55, math.nan, 0.9)], title="t", chance=0.5)
+    svg = interval_chart(
+        [Interval("a", 0.6, 0.5, 0.7), Interval("b", 0.75), Interval("c", 0.55, math.nan, 0.9)], title="t", chance=0.5
+    )
     whiskers = [stroke for stroke in lines(svg) if len(stroke) == 2]
     left, right = whiskers[0][0][0], whiskers[0][1][0]
     assert [stroke[1][0] - stroke[0][0] for stroke in whiskers[1:]] == [0, 0], "no interval, no length"
@@ -112,7 +116,9 @@ DRAWINGS = {
 
 @pytest.mark.parametrize("draw", DRAWINGS.values(), ids=DRAWINGS)
 def test_text_stays_text(draw):
-    elements = {element.tag.removeprefix(SVG) for element in ElementTree.fromstring(draw(EVIL).replace("\x00", "")).iter()}
+    elements = {
+        element.tag.removeprefix(SVG) for element in ElementTree.fromstring(draw(EVIL).replace("\x00", "")).iter()
+    }
     assert elements <= {"svg", "title", "desc", "defs", "g", "path", "text", "use", "clipPath", "rect"}
     assert any("<script>" in text for text in words(draw(EVIL).replace("\x00", "")))
 
@@ -142,11 +148,17 @@ def test_colours_are_the_page_s():
 
 def test_the_band_of_a_single_point_is_seen():
     alone = line_chart([Series("held out", [3], [0.5], [0.2], [0.8])], title="t")
-    assert "LineCollection" in alone or alone.count("<path") > line_chart([Series("held out", [3], [0.5])], title="t").count("<path")
+    assert "LineCollection" in alone or alone.count("<path") > line_chart(
+        [Series("held out", [3], [0.5])], title="t"
+    ).count("<path")
 
 
 def test_ticks_of_nearly_equal_values_can_be_told_apart():
-    ticks = [word for word in words(line_chart([Series("loss", [1, 2], [0.69312, 0.69316])], title="t")) if word.startswith("0.69")]
+    ticks = [
+        word
+        for word in words(line_chart([Series("loss", [1, 2], [0.69312, 0.69316])], title="t"))
+        if word.startswith("0.69")
+    ]
     assert len(ticks) > 2 and len(set(ticks)) == len(ticks)
 
 

@@ -75,22 +75,32 @@ def test_the_best_run_is_named_with_those_that_may_be_as_good(runs: list[Path]) 
 
 
 @pytest.mark.parametrize(
-    ("metric", "mode", "best"), [("margin", "max", "b"), ("margin", "min", "a"), ("loss", "min", "a"), (None, "min", "b")]
+    ("metric", "mode", "best"),
+    [("margin", "max", "b"), ("margin", "min", "a"), ("loss", "min", "a"), (None, "min", "b")],
 )
-def test_runs_that_have_one_best_metric_are_ranked_by_it(metric: str | None, mode: str, best: str, runs: list[Path]) -> None:
+def test_runs_that_have_one_best_metric_are_ranked_by_it(
+    metric: str | None, mode: str, best: str, runs: list[Path]
+) -> None:
     manifest = read_manifest(runs[0])
     assert manifest is not None
     manifest = manifest.model_copy(update={"config": manifest.config | {"best_metric": metric, "best_mode": mode}})
-    rows = {name: [{"kind": "eval", "step": 1, "loss": n, "accuracy": n / 2, "margin": 0.5 + n}] for n, name in enumerate("ab")}
+    rows = {
+        name: [{"kind": "eval", "step": 1, "loss": n, "accuracy": n / 2, "margin": 0.5 + n}]
+        for n, name in enumerate("ab")
+    }
     ranked = ranking({name: (manifest, each) for name, each in rows.items()})
     assert ranked is not None and ranked.metric == (metric or "accuracy") and ranked.results[0].name == best
 
 
-@pytest.mark.parametrize(("metric", "best", "next_one", "said"), [("margin", 0.5, 0.2, "lower"), ("loss", 0.2, 0.5, "higher")])
+@pytest.mark.parametrize(
+    ("metric", "best", "next_one", "said"), [("margin", 0.5, 0.2, "lower"), ("loss", 0.2, 0.5, "higher")]
+)
 def test_the_next_setting_is_lower_where_more_is_better(metric: str, best: float, next_one: float, said: str) -> None:
     values = {(name, seed): value + seed / 100 for name, value in (("a", best), ("b", next_one)) for seed in (1, 2)}
     results = [Result(f"{name}{seed}", value, None, None) for (name, seed), value in values.items()]
-    ranked = over_seeds(RunRanking(metric, "Best", "", results), {f"{name}{seed}": (name, str(seed)) for name, seed in values})
+    ranked = over_seeds(
+        RunRanking(metric, "Best", "", results), {f"{name}{seed}": (name, str(seed)) for name, seed in values}
+    )
     assert f"The next one is b, {said} by 0.3 (0.3 to 0.3)." in ranked.sentence()
 
 
@@ -99,10 +109,18 @@ def test_losses_are_compared_prompt_by_prompt(runs: list[Path]) -> None:
     manifest, prompts = read_manifest(runs[0]), 40
     assert manifest is not None
     shares = lambda gap: {str(n): (n % 7 + gap(n)) / prompts for n in range(prompts)}
-    losses = {"a": shares(lambda n: 0.0), "b": shares(lambda n: 0.01), "c": shares(lambda n: 0.01 if n % 2 else -0.0099)}
-    rows = {name: (manifest, [{"kind": "eval", "step": 1, "loss": sum(each.values())}]) for name, each in losses.items()}
+    losses = {
+        "a": shares(lambda n: 0.0),
+        "b": shares(lambda n: 0.01),
+        "c": shares(lambda n: 0.01 if n % 2 else -0.0099),
+    }
+    rows = {
+        name: (manifest, [{"kind": "eval", "step": 1, "loss": sum(each.values())}]) for name, each in losses.items()
+    }
     ranked = ranking(rows, losses)
-    assert ranked is not None and [one.name for one in ranked.results] == ["a", "c", "b"] and ranked.like_the_best == ["c"]
+    assert (
+        ranked is not None and [one.name for one in ranked.results] == ["a", "c", "b"] and ranked.like_the_best == ["c"]
+    )
     assert ranked.behind(ranked.results[2]) == "0.01 (0.01 to 0.01)"
     without = ranking(rows)
     assert without is not None and "no interval" in without.sentence()
@@ -145,7 +163,9 @@ def test_scores_of_other_judges_are_not_compared_and_other_inputs_do_not_matter(
     def ranked(judge: str, sha: str, **inputs: str) -> object:
         """Two runs, the second one with this judge and further inputs."""
         first, second = (
-            manifest.model_copy(update={"config": {**manifest.config, "judge": {"use": use}}, "data": {**manifest.data, **more}})
+            manifest.model_copy(
+                update={"config": {**manifest.config, "judge": {"use": use}}, "data": {**manifest.data, **more}}
+            )
             for use, more in (("runs/reward", {"judge.use": "ab"}), (judge, {"judge.use": sha, **inputs}))
         )
         return ranking({"a": (first, row), "b": (second, row)})
@@ -168,7 +188,13 @@ def test_a_held_out_file_that_changed_between_two_runs_is_another_one(runs: list
 def test_runs_on_other_data_are_drawn_over_the_names_of_their_files_and_not_over_hashes(runs: list[Path]) -> None:
     for name, folder in zip("ab", runs[:2]):
         manifest = read_manifest(folder)
-        config = {**manifest.config, "lr": 1e-6, "method": {}, "data": {"path": [f"{name}.jsonl"]}, "eval_data": {"path": ["test.jsonl"]}}
+        config = {
+            **manifest.config,
+            "lr": 1e-6,
+            "method": {},
+            "data": {"path": [f"{name}.jsonl"]},
+            "eval_data": {"path": ["test.jsonl"]},
+        }
         changed = manifest.model_copy(update={"config": config, "data": {f"{name}.jsonl": name, "test.jsonl": "c"}})
         replace_file(folder / RUN_FILE, changed.model_dump_json().encode())
     html = write_comparison(runs[:2]).read_text()

@@ -32,7 +32,9 @@ def test_pages_load_nothing_and_fit_a_phone(browser: Any, pages: list[Path]) -> 
         for page in pages:
             browser.get(page.as_uri())
             browser.execute_script("document.querySelectorAll('details').forEach((one) => { one.open = true; })")
-            assert browser.execute_script("return performance.getEntriesByType('resource').map((one) => one.name)") == [], page
+            assert (
+                browser.execute_script("return performance.getEntriesByType('resource').map((one) => one.name)") == []
+            ), page
             assert browser.execute_script("return document.documentElement.scrollWidth") <= 360, page
 
 

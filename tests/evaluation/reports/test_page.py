@@ -13,7 +13,15 @@ from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.evaluation.reports.compare import rank, read_runs
 from preftune.evaluation.reports.contents import Metric, ReportSection
-from preftune.evaluation.reports.page import _accuracy_chart, link, read_rows, render, run_sentence, write, write_quickstart
+from preftune.evaluation.reports.page import (
+    _accuracy_chart,
+    link,
+    read_rows,
+    render,
+    run_sentence,
+    write,
+    write_quickstart,
+)
 from preftune.evaluation.reports.versus import write_answers
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import METRICS_FILE, MetricsLog, read_metrics
@@ -22,7 +30,21 @@ from tests.evaluation.reports import fake
 from tests.training.runs import command, train
 
 VOID = {"meta", "link", "br", "wbr", "img", "input", "hr"}
-LOADING = {"script", "img", "iframe", "object", "embed", "audio", "video", "source", "base", "form", "input", "image", "foreignobject"}
+LOADING = {
+    "script",
+    "img",
+    "iframe",
+    "object",
+    "embed",
+    "audio",
+    "video",
+    "source",
+    "base",
+    "form",
+    "input",
+    "image",
+    "foreignobject",
+}
 PAYLOADS = [
     "<script>alert(1)</script>",
     "\"><img src=x onerror=alert(1)>",
@@ -132,7 +154,9 @@ def test_headings_follow_each_other_in_the_asked_order(page):
     assert all(later - earlier <= 1 for earlier, later in pairwise(levels))
     order = ["stages", "results", "curves", "responses", "sources", "next"]
     assert [attributes["id"] for attributes in page.all("h2")] == order
-    assert [a["href"] for a in page.all("a") if a["href"] in {f"#{name}" for name in order}] == [f"#{name}" for name in order]
+    assert [a["href"] for a in page.all("a") if a["href"] in {f"#{name}" for name in order}] == [
+        f"#{name}" for name in order
+    ]
 
 
 def test_tables_and_pictures_have_names(page):
@@ -294,7 +318,15 @@ def test_an_online_run_shows_first_what_tells_how_it_goes(online):
     assert "Loss of run" not in main and "Repetition of run" in main
     assert "Warning" not in page.text and "score on held-out prompts" in page.text and ", loss" not in page.text
     rest = page.text[page.text.index("More curves") :]
-    for name in ("Score std", "Step kl", "Sampler gap", "Prompts drawn", "Value loss", "Time per rollout", "Lowest and highest score"):
+    for name in (
+        "Score std",
+        "Step kl",
+        "Sampler gap",
+        "Prompts drawn",
+        "Value loss",
+        "Time per rollout",
+        "Lowest and highest score",
+    ):
         assert name in rest
     for band in ("Score low", "Gold high", "Response tokens p10"):
         assert band not in page.text, "what a band shows has no chart of its own"
@@ -389,7 +421,10 @@ def test_a_malformed_file_of_responses_is_named(tmp_path, content):
 
 
 def test_an_accuracy_is_drawn_at_its_value() -> None:
-    charts = [_accuracy_chart(ReportSection(title="T", metrics=(Metric(name="m", value=v, unit="accuracy"),))) for v in (0.2, 0.9, 0.9)]
+    charts = [
+        _accuracy_chart(ReportSection(title="T", metrics=(Metric(name="m", value=v, unit="accuracy"),)))
+        for v in (0.2, 0.9, 0.9)
+    ]
     assert charts[0] != charts[1] == charts[2]
 
 
@@ -398,7 +433,9 @@ def test_an_accuracy_is_drawn_at_its_value() -> None:
 
 def test_an_answer_that_was_cut_off_ends_with_three_dots(tmp_path: Path) -> None:
     record = Example("Why?", (Response("Because it", finished=False), Response("Because <so>.")))
-    page = write_answers(tmp_path, [record], {"models": ["a", "b"], "files": [], "n": 1, "temperature": 0.0, "max_new_tokens": 2}, 0)
+    page = write_answers(
+        tmp_path, [record], {"models": ["a", "b"], "files": [], "n": 1, "temperature": 0.0, "max_new_tokens": 2}, 0
+    )
     html = page.read_text(encoding="utf-8")
     assert "it</mark> …</span>" in html and "…" not in html.partition("&lt;")[2]
 

@@ -22,7 +22,15 @@ def test_number(value, text):
 
 @pytest.mark.parametrize(
     ("seconds", "text"),
-    [(0.5, "0.5 s"), (8.24, "8.2 s"), (42.4, "42 s"), (59.9, "60 s"), (250, "4 min 10 s"), (3599.7, "1 h 00 min"), (11_100, "3 h 05 min")],
+    [
+        (0.5, "0.5 s"),
+        (8.24, "8.2 s"),
+        (42.4, "42 s"),
+        (59.9, "60 s"),
+        (250, "4 min 10 s"),
+        (3599.7, "1 h 00 min"),
+        (11_100, "3 h 05 min"),
+    ],
 )
 def test_duration(seconds, text):
     assert duration(seconds) == text
@@ -51,5 +59,7 @@ def test_an_interval_repeats_only_a_unit_that_scales_its_numbers():
 
 
 def test_an_image_wins_where_its_score_rose_by_more_than_a_tie() -> None:
-    verdict = lambda before, after: ComparedImages(prompt="", before="", after="", score_before=before, score_after=after, tie=0.5).verdict
+    verdict = lambda before, after: (
+        ComparedImages(prompt="", before="", after="", score_before=before, score_after=after, tie=0.5).verdict
+    )
     assert [verdict(1.0, 1.6), verdict(1.0, 1.5), verdict(1.6, 1.0), verdict(None, 1.0)] == ["win", "tie", "loss", ""]

@@ -28,7 +28,15 @@ from preftune.training.prepared import prepare
 from recipes import shapes
 from tests.experiments.images import small
 
-SETTINGS = ("prompts_per_step=4", "pairs_per_microbatch=3", "lr=1e-3", "precision=fp32", "device=cpu", "threads=1", "samples.steps=2")
+SETTINGS = (
+    "prompts_per_step=4",
+    "pairs_per_microbatch=3",
+    "lr=1e-3",
+    "precision=fp32",
+    "device=cpu",
+    "threads=1",
+    "samples.steps=2",
+)
 TIMINGS = ("seconds", "peak_memory")
 
 
@@ -52,7 +60,10 @@ def train(method: str, folder: Path, output: Path, *more: str) -> list[dict[str,
     """Train in this process; the metrics without what differs from run to run."""
     name, config = resolve(words(method, folder, output, *more))
     prepared.train(name, config, progress_console())
-    return [{key: value for key, value in row.items() if key not in TIMINGS} for row in read_metrics(output / "metrics.jsonl")]
+    return [
+        {key: value for key, value in row.items() if key not in TIMINGS}
+        for row in read_metrics(output / "metrics.jsonl")
+    ]
 
 
 def weights(output: Path) -> dict[str, torch.Tensor]:
@@ -65,8 +76,17 @@ class Killed(BaseException):
 
 
 @pytest.mark.long
-def test_a_killed_run_continues_to_the_same_bytes(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    more = ("method.beta=100", "epochs=4", "save_every=2", "eval_fraction=0.5", "eval_every=2", "samples.scorer=recipes/shapes.py:warmth")
+def test_a_killed_run_continues_to_the_same_bytes(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    more = (
+        "method.beta=100",
+        "epochs=4",
+        "save_every=2",
+        "eval_fraction=0.5",
+        "eval_every=2",
+        "samples.scorer=recipes/shapes.py:warmth",
+    )
     whole = train("diffusion_dpo", folder, tmp_path / "whole", *more)
     first = next(row for row in whole if row["kind"] == "train")
     assert first["loss"] == pytest.approx(0.693147, abs=1e-6) and first["accuracy"] == 0.5
@@ -80,7 +100,12 @@ def test_a_killed_run_continues_to_the_same_bytes(folder: Path, tmp_path: Path, 
         patched.setattr(loop, "failpoint", die)
         train("diffusion_dpo", folder, tmp_path / "killed", *more)
     assert train("diffusion_dpo", folder, tmp_path / "killed", *more) == whole
-    for file in ("final/unet/diffusion_pytorch_model.safetensors", "images/before-0.png", "images/after-0.png", "images.json"):
+    for file in (
+        "final/unet/diffusion_pytorch_model.safetensors",
+        "images/before-0.png",
+        "images/after-0.png",
+        "images.json",
+    ):
         assert (tmp_path / "whole" / file).read_bytes() == (tmp_path / "killed" / file).read_bytes(), file
     page = write(tmp_path / "whole").read_text()
     assert page.count("data:image/png;base64,") == 4 and "The scorer counts" in page
@@ -88,7 +113,10 @@ def test_a_killed_run_continues_to_the_same_bytes(folder: Path, tmp_path: Path, 
 
 def test_the_size_of_micro_batches_changes_nothing(folder: Path, tmp_path: Path) -> None:
     rows = [
-        train("diffusion_dpo", folder, tmp_path / size, "samples.count=0", "max_steps=2", f"pairs_per_microbatch={size}") for size in "14"
+        train(
+            "diffusion_dpo", folder, tmp_path / size, "samples.count=0", "max_steps=2", f"pairs_per_microbatch={size}"
+        )
+        for size in "14"
     ]
     for one, other in zip(*rows, strict=True):
         assert one["grad_norm"] == pytest.approx(other["grad_norm"], rel=1e-3)
@@ -121,7 +149,10 @@ def test_bf16_and_a_check(folder: Path, tmp_path: Path, capfd: pytest.CaptureFix
 def row(folder: Path, **changes: Any) -> str:
     """The table's first row with changes, after a good one."""
     good = json.loads((folder / "pairs.jsonl").read_text().splitlines()[0])
-    return "".join(json.dumps(one) + "\n" for one in (good, {key: value for key, value in (good | changes).items() if value is not None}))
+    return "".join(
+        json.dumps(one) + "\n"
+        for one in (good, {key: value for key, value in (good | changes).items() if value is not None})
+    )
 
 
 MISTAKES: dict[str, tuple[dict[str, Any], list[str], str]] = {
@@ -137,7 +168,9 @@ MISTAKES: dict[str, tuple[dict[str, Any], list[str], str]] = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_one_line_says_what_is_wrong(mistake: str, folder: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_one_line_says_what_is_wrong(
+    mistake: str, folder: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     changes, more, expected = MISTAKES[mistake]
     shutil.copytree(folder / "pictures", tmp_path / "pictures")
     Image.new("RGB", (64, 64)).save(tmp_path / "whole.png")
@@ -149,7 +182,9 @@ def test_one_line_says_what_is_wrong(mistake: str, folder: Path, tmp_path: Path,
     assert expected in lines[-1] and "Traceback" not in "".join(lines), lines
 
 
-def test_without_diffusers_one_line_says_what_to_install(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
+def test_without_diffusers_one_line_says_what_to_install(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any
+) -> None:
     monkeypatch.setitem(sys.modules, "diffusers", None)
     assert run(["train", *words("diffusion_dpo", folder, tmp_path / "run")]) == 2
     assert "pip install 'preftune[images]'" in capfd.readouterr().err
@@ -161,5 +196,10 @@ def test_both_images_of_a_pair_get_the_same_noise_at_the_same_level(folder: Path
     learner = prepare(name, config, Processes(torch.device("cpu"))).learner
     picture = next((folder / "pictures").iterdir())
     pairs = [Pair("", "", "a shape", (picture, picture))] * 3
-    found = learner.errors(pairs, [NoiseDraw.of(0, 0, n, len(learner.images.levels.time), 0.0) for n in range(3)]).policy
-    assert found[:, 0].tolist() == pytest.approx(found[:, 1].tolist(), rel=1e-5) and len({round(e, 4) for e in found[:, 0].tolist()}) == 3
+    found = learner.errors(
+        pairs, [NoiseDraw.of(0, 0, n, len(learner.images.levels.time), 0.0) for n in range(3)]
+    ).policy
+    assert (
+        found[:, 0].tolist() == pytest.approx(found[:, 1].tolist(), rel=1e-5)
+        and len({round(e, 4) for e in found[:, 0].tolist()}) == 3
+    )

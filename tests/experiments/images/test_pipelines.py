@@ -51,7 +51,9 @@ def test_noise_levels_are_those_that_the_scheduler_samples_with() -> None:
             if images.levels.predicts == "flow_prediction":
                 assert float(images.levels.noise[level]) == pytest.approx(float(time) / 1000, abs=2e-3)
             else:
-                assert float(images.levels.signal[level]) == pytest.approx(float(scheduler.alphas_cumprod[int(time)].sqrt()))
+                assert float(images.levels.signal[level]) == pytest.approx(
+                    float(scheduler.alphas_cumprod[int(time)].sqrt())
+                )
 
 
 @pytest.mark.parametrize("family", ["Stable Diffusion 1", "Stable Diffusion 3"])
@@ -69,7 +71,9 @@ def test_the_error_in_training_is_that_of_noise_as_the_scheduler_adds_it(family:
         noisy, wanted = scheduler.add_noise(clean, noise, level), noise
     with torch.no_grad():
         expected = (images.predict(images.denoiser, noisy, times, conditions) - wanted).square().flatten(1).mean(1)
-        assert images.errors(images.denoiser, clean, noise, level, conditions).tolist() == pytest.approx(expected.tolist(), rel=1e-3)
+        assert images.errors(images.denoiser, clean, noise, level, conditions).tolist() == pytest.approx(
+            expected.tolist(), rel=1e-3
+        )
 
 
 def test_a_pipeline_with_other_latents_is_refused() -> None:

@@ -18,12 +18,25 @@ from tests import tiny
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_data_is_read_as_the_run_says_and_the_choice_of_a_best_checkpoint_stops_nothing(model: str, tmp_path: Path) -> None:
-    words = ("data.path=sample:hh_pairs", "data.system=join", "data.on_error=skip", "data.template=none", "eval_fraction=0.2")
+def test_data_is_read_as_the_run_says_and_the_choice_of_a_best_checkpoint_stops_nothing(
+    model: str, tmp_path: Path
+) -> None:
+    words = (
+        "data.path=sample:hh_pairs",
+        "data.system=join",
+        "data.on_error=skip",
+        "data.template=none",
+        "eval_fraction=0.2",
+    )
     best = ("eval_every=1", "best_metric=accuracy", "best_mode=max")
     _, config = resolve(["weak_to_strong", "model=smollm2", "weak_model=smollm2", f"output={tmp_path}", *words, *best])
     own, method = _config(config, model, ("half.jsonl",))
-    assert (own.data.system, own.data.on_error, own.data.template, own.data.path) == ("join", "skip", "none", ("half.jsonl",))
+    assert (own.data.system, own.data.on_error, own.data.template, own.data.path) == (
+        "join",
+        "skip",
+        "none",
+        ("half.jsonl",),
+    )
     assert method == "reward" and own.best_metric is None
 
 

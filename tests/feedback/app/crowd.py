@@ -145,7 +145,10 @@ def end_reservations(engine: Engine) -> None:
 def crowd(engine: Engine, port: int, count: int, *, patient: bool = False) -> list[Annotator]:
     """Annotators who are signed in."""
     names = [f"annotator {n}" for n in range(count)]
-    sessions = [people.accept(engine, people.invite(engine, name, "annotator"), name, "long enough for a test") for name in names]
+    sessions = [
+        people.accept(engine, people.invite(engine, name, "annotator"), name, "long enough for a test")
+        for name in names
+    ]
     return [Annotator(port, session, patient) for session in sessions]
 
 
@@ -171,7 +174,13 @@ def add_past(engine: Engine, count: int, overlap: int) -> None:
         everybody = list(connection.scalars(select(persons.c.id).order_by(persons.c.id)))
         judged = enumerate(connection.scalars(select(items.c.id).order_by(items.c.id)).all())
         rows = [
-            {"item": item, "person": everybody[(n * overlap + k) % len(everybody)], "shown": [0, 1], "state": "done", "expires": 0.0}
+            {
+                "item": item,
+                "person": everybody[(n * overlap + k) % len(everybody)],
+                "shown": [0, 1],
+                "state": "done",
+                "expires": 0.0,
+            }
             for n, item in judged
             for k in range(overlap)
         ]
@@ -179,14 +188,24 @@ def add_past(engine: Engine, count: int, overlap: int) -> None:
         connection.execute(update(items).values(done=overlap))
         value = {"winner": 0, "both_bad": False, "strength": None}
         given = connection.scalars(select(assignments.c.id)).all()
-        connection.execute(insert(judgements), [{"assignment": one, "key": f"past-{one}", "value": value, "created": 0.0} for one in given])
+        connection.execute(
+            insert(judgements),
+            [{"assignment": one, "key": f"past-{one}", "value": value, "created": 0.0} for one in given],
+        )
 
 
 def check(engine: Engine, annotators: Iterable[Annotator], overlap: int, *, finished: bool) -> dict[str, int]:
     """Compare the database with what the annotators were told; the figures of it. All of them are 0 but the first three."""
     saved = {key: choice for one in annotators for key, choice in one.saved.items()}
     with engine.connect() as connection:
-        query = select(judgements.c.key, judgements.c.value, assignments.c.id, assignments.c.shown, assignments.c.state, assignments.c.item)
+        query = select(
+            judgements.c.key,
+            judgements.c.value,
+            assignments.c.id,
+            assignments.c.shown,
+            assignments.c.state,
+            assignments.c.item,
+        )
         rows = connection.execute(query.join(assignments, assignments.c.id == judgements.c.assignment)).all()
         done = connection.execute(select(items.c.id, items.c.done)).all()
         different = func.count(assignments.c.person.distinct())
@@ -195,7 +214,9 @@ def check(engine: Engine, annotators: Iterable[Annotator], overlap: int, *, fini
                 select(assignments.c.item, different).where(assignments.c.state == "done").group_by(assignments.c.item)
             ).all()
         )
-    said = {row.key.partition("-")[2]: _choice(row) for row in rows}  # the app puts the assignment before the form's key
+    said = {
+        row.key.partition("-")[2]: _choice(row) for row in rows
+    }  # the app puts the assignment before the form's key
     return {
         "items": len(done),
         "judgements": len(rows),
@@ -211,4 +232,10 @@ def check(engine: Engine, annotators: Iterable[Annotator], overlap: int, *, fini
 
 def _choice(row: object) -> str:
     value, shown = row.value, row.shown  # type: ignore[attr-defined]
-    return "ab"[shown.index(value["winner"])] if value["winner"] is not None else "both_bad" if value["both_bad"] else "tie"
+    return (
+        "ab"[shown.index(value["winner"])]
+        if value["winner"] is not None
+        else "both_bad"
+        if value["both_bad"]
+        else "tie"
+    )

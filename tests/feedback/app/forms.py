@@ -22,7 +22,9 @@ class _Forms(HTMLParser):
             self._form = self.forms.setdefault(given.get("action") or "", {})
         elif tag == "fieldset":
             self._off = self._off or "disabled" in given
-        elif (not name and tag != "option") or (tag == "input" and given.get("type") in ("checkbox", "radio") and "checked" not in given):
+        elif (not name and tag != "option") or (
+            tag == "input" and given.get("type") in ("checkbox", "radio") and "checked" not in given
+        ):
             return
         elif tag == "input" and given.get("type") != "file" and not self._off:
             self._form[name] = "on" if value is None and given.get("type") == "checkbox" else value or ""

@@ -158,7 +158,12 @@ def latency(project: str, counts: tuple[int, ...] = (1, 10, 50), seconds: float 
             end = time.monotonic() + seconds
             for one in team:
                 one.seconds.clear()
-            at_once([lambda one=one, end=end: one.judge_all(lambda: time.monotonic() > end, think=0.5) for one in team[:count]])
+            at_once(
+                [
+                    lambda one=one, end=end: one.judge_all(lambda: time.monotonic() > end, think=0.5)
+                    for one in team[:count]
+                ]
+            )
             for method, what in (("GET", "next page"), ("POST", "judgement")):
                 taken = [1000 * took for one in team for kind, took in one.seconds if kind == method]
                 p50, p95, p99 = np.percentile(taken, (50, 95, 99))
@@ -176,7 +181,9 @@ def first_page(project: str, starts: int = 5) -> None:
     taken = []
     for _ in range(starts):
         port, begun = free_port(), time.monotonic()
-        process = subprocess.Popen([sys.executable, "-m", "preftune", "app", project, "--port", str(port)], stdout=subprocess.DEVNULL)
+        process = subprocess.Popen(
+            [sys.executable, "-m", "preftune", "app", project, "--port", str(port)], stdout=subprocess.DEVNULL
+        )
         while time.monotonic() < begun + 60:
             with contextlib.suppress(OSError):
                 assert b"Preftune" in urlopen(f"http://127.0.0.1:{port}/sign-in").read()
@@ -185,7 +192,10 @@ def first_page(project: str, starts: int = 5) -> None:
         taken.append(time.monotonic() - begun)
         process.kill()
         process.wait()
-    print(f"  first page after {np.median(taken):.2f} s ({min(taken):.2f} to {max(taken):.2f} s in {starts} starts)", flush=True)
+    print(
+        f"  first page after {np.median(taken):.2f} s ({min(taken):.2f} to {max(taken):.2f} s in {starts} starts)",
+        flush=True,
+    )
 
 
 def main(what: str = "", how: str = "") -> int:
@@ -205,10 +215,16 @@ def main(what: str = "", how: str = "") -> int:
                     break
                 figures = load(project) if part == "load" else kills(project, int(how or 200))
                 print(
-                    "  " + ", ".join(f"{value} {name}" for name, value in figures.items()) + f", {time.monotonic() - begun:.0f} s",
+                    "  "
+                    + ", ".join(f"{value} {name}" for name, value in figures.items())
+                    + f", {time.monotonic() - begun:.0f} s",
                     flush=True,
                 )
-                wrong = {name: value for name, value in figures.items() if name not in ("kills", "items", "judgements", "acknowledged")}
+                wrong = {
+                    name: value
+                    for name, value in figures.items()
+                    if name not in ("kills", "items", "judgements", "acknowledged")
+                }
                 fine &= not any(wrong.values())
     return int(not fine)
 

@@ -47,12 +47,18 @@ def served(engine: Engine) -> Iterator[str]:
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
-def test_the_examples_of_the_documentation_run(engine: Engine, served: str, client: Callable[..., TestClient], tmp_path: Path) -> None:
+def test_the_examples_of_the_documentation_run(
+    engine: Engine, served: str, client: Callable[..., TestClient], tmp_path: Path
+) -> None:
     client("admin")
     admin = people.first_admin(engine)
     assert admin
     token = people.create_token(engine, "docs", admin)
-    page = (ROOT / "docs" / "reference" / "http-api.md").read_text(encoding="utf-8").replace("http://127.0.0.1:8000", served)
+    page = (
+        (ROOT / "docs" / "reference" / "http-api.md")
+        .read_text(encoding="utf-8")
+        .replace("http://127.0.0.1:8000", served)
+    )
     examples = lambda language: "".join(re.findall(rf"^```{language}\n(.*?)^```", page, re.DOTALL | re.MULTILINE))
 
     def printed(*command: str) -> str:
@@ -71,14 +77,18 @@ def test_the_examples_of_the_documentation_run(engine: Engine, served: str, clie
     assert printed(sys.executable, "-c", examples("python")) == "1 judgements\n"
 
 
-def test_judgements_come_page_by_page_and_only_new_ones(engine: Engine, client: Callable[..., TestClient], program: TestClient) -> None:
+def test_judgements_come_page_by_page_and_only_new_ones(
+    engine: Engine, client: Callable[..., TestClient], program: TestClient
+) -> None:
     add_pairs(engine, 5)
     worker = client("annotator", "Kim")
     for _ in range(5):
         address, hidden = fields(worker.get("/").text)
         worker.post(address, data={**hidden, "choice": "a"})
     worker.post("/undo")
-    lines = lambda **query: [json.loads(line) for line in program.get("/api/v1/judgements", params=query).text.splitlines()]
+    lines = lambda **query: [
+        json.loads(line) for line in program.get("/api/v1/judgements", params=query).text.splitlines()
+    ]
     every = lines()
     assert [one["id"] for one in every] == [1, 2, 3, 4, 5, 6] and every[0]["annotator"] == "Kim"
     assert every[5]["assignment"] == every[4]["assignment"] and every[5]["value"] is None, "taken back"
@@ -103,7 +113,11 @@ def test_tasks_are_made_and_filled_from_any_format(program: TestClient, tmp_path
 
 
 def test_records_are_those_of_the_export(
-    engine: Engine, client: Callable[..., TestClient], program: TestClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    engine: Engine,
+    client: Callable[..., TestClient],
+    program: TestClient,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     add_pairs(engine, 2)
     worker = client("annotator", "Kim")
@@ -138,7 +152,12 @@ def test_errors_are_json_that_says_what_where_and_how_to_fix_it(
     add_pairs(engine)
     answer = program.request(method, f"/api/v1/{address}", **sent)
     said = answer.json()
-    assert answer.status_code == status and set(said) == {"what", "where", "fix"} and said["what"] and where in said["where"]
+    assert (
+        answer.status_code == status
+        and set(said) == {"what", "where", "fix"}
+        and said["what"]
+        and where in said["where"]
+    )
     assert "/tmp" not in answer.text
 
 
@@ -179,14 +198,36 @@ def test_the_command_line_invites_lists_and_makes_tokens(
     tmp_path: Path, engine: Engine, client: Callable[..., TestClient], capsys: pytest.CaptureFixture[str]
 ) -> None:
     project = str(tmp_path / "project")
-    assert run(["feedback", "token", "export", "--project", project]) == 2 and "no administrator yet" in capsys.readouterr().err
+    assert (
+        run(["feedback", "token", "export", "--project", project]) == 2
+        and "no administrator yet" in capsys.readouterr().err
+    )
     client("admin")
-    assert run(["feedback", "invite", "Ann", "Bo", "--project", project, "--role", "viewer", "--address", "https://team.example/"]) == 0
+    assert (
+        run(
+            [
+                "feedback",
+                "invite",
+                "Ann",
+                "Bo",
+                "--project",
+                project,
+                "--role",
+                "viewer",
+                "--address",
+                "https://team.example/",
+            ]
+        )
+        == 0
+    )
     links = re.findall(r"^(\w+): https://team.example(/join/\S+)$", capsys.readouterr().out, re.MULTILINE)
     assert [name for name, _ in links] == ["Ann", "Bo"]
     assert client().post(links[0][1], data={"password": PASSWORD}).status_code == 200
     assert run(["feedback", "invite", "Ann", "--project", project]) == 2 and "already" in capsys.readouterr().err
-    assert run(["feedback", "invite", "Ann", "Cy", "--again", "--project", project]) == 2 and "'Cy'" in capsys.readouterr().err
+    assert (
+        run(["feedback", "invite", "Ann", "Cy", "--again", "--project", project]) == 2
+        and "'Cy'" in capsys.readouterr().err
+    )
     assert run(["feedback", "invite", "Ann", "--again", "--project", project]) == 0
     capsys.readouterr()
     assert run(["feedback", "people", project]) == 0 and re.search(r"Bo +│ viewer .* invited", capsys.readouterr().out)
@@ -196,4 +237,7 @@ def test_the_command_line_invites_lists_and_makes_tokens(
     assert "Store it now" in printed.err
     who = people.user_of_token(engine, token)
     assert who == people.Person(1, "admin", "admin", "en")
-    assert run(["feedback", "token", "export", "--revoke", "--project", project]) == 0 and people.user_of_token(engine, token) is None
+    assert (
+        run(["feedback", "token", "export", "--revoke", "--project", project]) == 0
+        and people.user_of_token(engine, token) is None
+    )

@@ -112,7 +112,9 @@ def client(engine: Engine, runs: Path) -> Callable[..., TestClient]:
     return open_as
 
 
-def add_pairs(engine: Engine, count: int = 1, texts: tuple[str, str] = ("first answer", "second answer"), prompt: str = "question") -> None:
+def add_pairs(
+    engine: Engine, count: int = 1, texts: tuple[str, str] = ("first answer", "second answer"), prompt: str = "question"
+) -> None:
     rows = [Item(f"{prompt} {n}", list(zip(texts, SECRET_MODELS, strict=True))) for n in range(count)]
     add_items(engine, add_task(engine, "pairs", "pair", overlap=2, guideline="Be *fair*."), rows)
 
@@ -146,7 +148,9 @@ def test_nothing_sent_before_the_vote_names_a_model(engine: Engine, client: Call
 
 
 @pytest.mark.parametrize("texts", [XSS[at : at + 3] for at in range(0, len(XSS), 3)])
-def test_text_of_models_and_people_cannot_run(engine: Engine, client: Callable[..., TestClient], texts: list[str]) -> None:
+def test_text_of_models_and_people_cannot_run(
+    engine: Engine, client: Callable[..., TestClient], texts: list[str]
+) -> None:
     together = "\n\n".join(texts)
     add_pairs(engine, texts=(together, "fine"), prompt=together)
     name = "Eve " + texts[0][:40]
@@ -170,12 +174,17 @@ def test_text_of_models_and_people_cannot_run(engine: Engine, client: Callable[.
         "math",
         "template",
     }
-    assert not re.search(r"<[^>]*\son\w+\s*=", body) and not re.search(r'<[^>]*href="\s*(javascript|data):', body, re.IGNORECASE)
+    assert not re.search(r"<[^>]*\son\w+\s*=", body) and not re.search(
+        r'<[^>]*href="\s*(javascript|data):', body, re.IGNORECASE
+    )
 
 
 def test_pages_allow_nothing_from_elsewhere(client: Callable[..., TestClient]) -> None:
     headers = client().get("/sign-in").headers
-    assert "default-src 'none'" in headers["content-security-policy"] and "unsafe" not in headers["content-security-policy"]
+    assert (
+        "default-src 'none'" in headers["content-security-policy"]
+        and "unsafe" not in headers["content-security-policy"]
+    )
     assert headers["x-content-type-options"] == "nosniff" and headers["cache-control"] == "no-store"
 
 
@@ -188,7 +197,9 @@ def test_pages_allow_nothing_from_elsewhere(client: Callable[..., TestClient]) -
         {"Origin": "http://testserver", "Sec-Fetch-Site": "cross-site"},
     ],
 )
-def test_forms_from_elsewhere_are_refused(engine: Engine, client: Callable[..., TestClient], headers: dict[str, str]) -> None:
+def test_forms_from_elsewhere_are_refused(
+    engine: Engine, client: Callable[..., TestClient], headers: dict[str, str]
+) -> None:
     browser = client("admin")
     assert browser.post("/admin/people", data={"name": "mallory", "role": "admin"}, headers=headers).status_code == 403
     with engine.connect() as connection:
@@ -208,13 +219,17 @@ def test_each_role_reaches_its_own_pages_only(engine: Engine, client: Callable[.
         for address, roles in allowed.items():
             status = browser.get(address, follow_redirects=False).status_code
             assert (status not in (303, 403)) == (role in roles), (role, address, status)
-        assert (browser.post("/admin/people", data={"name": "new", "role": "annotator"}).status_code == 200) == (role == "admin")
+        assert (browser.post("/admin/people", data={"name": "new", "role": "annotator"}).status_code == 200) == (
+            role == "admin"
+        )
     stranger = client()
     for address in allowed:
         assert urlsplit(stranger.get(address, follow_redirects=False).headers["location"]).path == "/sign-in"
 
 
-def test_who_runs_the_project_begins_with_its_overview_and_reserves_nothing(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_who_runs_the_project_begins_with_its_overview_and_reserves_nothing(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     add_pairs(engine)
     for role in ("admin", "viewer"):
         assert client(role).get("/").url.path in ("/project", "/admin"), role
@@ -275,7 +290,9 @@ def test_sign_in_says_no_more_than_it_must_and_not_for_ever(client: Callable[...
     assert tries[-1] == 429
 
 
-def test_a_withdrawn_annotator_is_signed_out_and_does_not_count(engine: Engine, client: Callable[..., TestClient], runs: Path) -> None:
+def test_a_withdrawn_annotator_is_signed_out_and_does_not_count(
+    engine: Engine, client: Callable[..., TestClient], runs: Path
+) -> None:
     add_pairs(engine)
     annotator, admin = client("annotator", "Kim"), client("admin")
     address, hidden = fields(annotator.get("/").text)
@@ -288,7 +305,9 @@ def test_a_withdrawn_annotator_is_signed_out_and_does_not_count(engine: Engine, 
     assert admin.get("/admin/export.jsonl").status_code == 404
     assert "the person was withdrawn" in admin.get("/admin").text
     assert "Models to train again" not in admin.get("/admin/people").text
-    run = RunManifest.begin("reward", {}, data={}, judgements={project_id(engine): "1"}, session=RunSession.begin([], 1))
+    run = RunManifest.begin(
+        "reward", {}, data={}, judgements={project_id(engine): "1"}, session=RunSession.begin([], 1)
+    )
     (runs / "reward").mkdir(parents=True)
     (runs / "reward" / "run.json").write_text(run.model_dump_json())
     assert "/reward</code>: 1 such vote" in admin.get("/admin/people").text
@@ -323,7 +342,9 @@ def test_a_figure_that_is_not_defined_is_a_dash(
     for n in range(2):
         browser = client("annotator", f"person {n}")
         address, hidden = fields(browser.get("/").text)
-        form = {f"{name}_{place}": "5" for name in ("helpful", "honest", "harmless") for place in range(2)} | {"choice": "tie"}
+        form = {f"{name}_{place}": "5" for name in ("helpful", "honest", "harmless") for place in range(2)} | {
+            "choice": "tie"
+        }
         assert browser.post(address, data={**hidden, **form}).status_code == 200
     assert run(["feedback", "report", str(tmp_path / "project")]) == 0
     printed, page = capsys.readouterr().out, client("admin").get("/admin").text
@@ -331,7 +352,9 @@ def test_a_figure_that_is_not_defined_is_a_dash(
     assert not [text for text in (printed, page) if re.search(r"\bnan\b", text)]
 
 
-def test_a_response_that_was_saved_as_it_was_is_not_better_than_itself(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_a_response_that_was_saved_as_it_was_is_not_better_than_itself(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     add_items(engine, add_task(engine, "edit", "edit"), [Item("question", [("An answer.\r\nThe end.\n", None)])])
     browser = client("annotator")
     address, hidden = fields(browser.get("/").text)
@@ -349,7 +372,9 @@ def test_an_expired_reservation_is_offered_again(engine: Engine, client: Callabl
     assert fields(browser.get("/").text)[0] == address
 
 
-def test_chat_turns_become_pairs_and_go_on_with_the_better_answer(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_chat_turns_become_pairs_and_go_on_with_the_better_answer(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     browser, after, chosen = client("annotator"), "", []
     for turn in (1, 3):
         page = browser.post("/chat", data={"message": f"message {turn}", "after": after}).text
@@ -362,7 +387,10 @@ def test_chat_turns_become_pairs_and_go_on_with_the_better_answer(engine: Engine
     records, _ = records_of(engine)
     assert [len(record.prompt) for record in records] == [1, 3]
     assert [
-        r.text for record in records for n, r in enumerate(record.responses) if (record.comparisons[0].outcome == 1) == (n == 0)
+        r.text
+        for record in records
+        for n, r in enumerate(record.responses)
+        if (record.comparisons[0].outcome == 1) == (n == 0)
     ] == chosen
 
 
@@ -396,7 +424,9 @@ def test_chat_with_models_behind_an_api(engine: Engine, monkeypatch: pytest.Monk
     browser.post(f"/join/{people.invite(engine, 'Kim', 'annotator')}", data={"name": "Kim", "password": PASSWORD})
     page = browser.post("/chat", data={"message": "here"}).text
     assert page.count("I am here") == 2 and not re.search("model-[ab]|sk-secret|127.0.0.1|hm<", page)
-    assert {body["model"]: headers["authorization"] for body, (_, headers) in zip(server.seen, server.headers, strict=True)} == {
+    assert {
+        body["model"]: headers["authorization"] for body, (_, headers) in zip(server.seen, server.headers, strict=True)
+    } == {
         "model-a": "Bearer sk-secret-one",
         "model-b": "Bearer sk-secret-two",
     }
@@ -428,7 +458,9 @@ def test_a_port_in_use_is_said_before_any_work(
     assert not list(tmp_path.iterdir())
 
 
-def test_the_command_that_pages_show_hides_the_password_of_the_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_that_pages_show_hides_the_password_of_the_database(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     served = []
     monkeypatch.setattr("uvicorn.run", lambda site, **_: served.append(site))
     monkeypatch.setattr("sys.argv", ["preftune", "app", "postgresql://me:pass-word@host/project", "--no-browser"])
@@ -443,7 +475,9 @@ def test_a_task_of_an_earlier_release_can_be_judged(engine: Engine, client: Call
     task = add_task(engine, "pairs", "pair")
     add_items(engine, task, [Item("question", [("one answer", "x"), ("another answer", "y")])])
     with engine.begin() as connection:
-        connection.execute(update(tasks).where(tasks.c.id == task).values(options={"strength": True, "informative": True}))
+        connection.execute(
+            update(tasks).where(tasks.c.id == task).values(options={"strength": True, "informative": True})
+        )
     page = client("admin").get("/judge")
     assert page.status_code == 200 and "one answer" in page.text
 
@@ -451,5 +485,7 @@ def test_a_task_of_an_earlier_release_can_be_judged(engine: Engine, client: Call
 def test_another_language_leads_back_to_the_same_page(client: Callable[..., TestClient]) -> None:
     browser = client("admin")
     assert 'name="to" value="/items?state=skipped"' in browser.get("/items?state=skipped").text
-    refused = browser.post("/account", data={"old": "", "new": "x"}, headers={"Referer": "http://testserver/account?a=1"})
+    refused = browser.post(
+        "/account", data={"old": "", "new": "x"}, headers={"Referer": "http://testserver/account?a=1"}
+    )
     assert 'name="to" value="/account?a=1"' in refused.text

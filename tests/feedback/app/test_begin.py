@@ -47,30 +47,43 @@ def test_settings_change_while_people_judge(engine: Engine, client: Callable[...
     admin.post(judging, data={**hidden, "helpful_0": "3", "honest_0": "3", "harmless_0": "3"})
     form = form_of(admin.get(address).text, address)
     page = admin.post(
-        address, data={**form, "overlap": "3", "guideline": "Be *fair*.", "comments": "on", "lowest": "bad", "highest": "good"}
+        address,
+        data={**form, "overlap": "3", "guideline": "Be *fair*.", "comments": "on", "lowest": "bad", "highest": "good"},
     )
     assert "Saved" in page.text and "<em>fair</em>" in page.text
     (found,) = all_tasks(engine)
-    assert (found.overlap, found.guideline, found.options["comments"], found.options["labels"]) == (3, "Be *fair*.", True, ["bad", "good"])
+    assert (found.overlap, found.guideline, found.options["comments"], found.options["labels"]) == (
+        3,
+        "Be *fair*.",
+        True,
+        ["bad", "good"],
+    )
     page = admin.post(address, data={**form_of(page.text, address), "scale": "7", "guideline": "Written for long."})
     assert page.status_code == 400 and "scale cannot change" in page.text and "Written for long." in page.text
     with engine.connect() as connection:
         assert list(connection.scalars(select(guidelines.c.text))) == ["", "Be *fair*."]
     assert admin.post(address, data={**form, "overlap": "0"}).status_code == 400
-    assert client("viewer").post(address, data=form).status_code == 403 and client("viewer", "Vi").get(address).status_code == 200
+    assert (
+        client("viewer").post(address, data=form).status_code == 403
+        and client("viewer", "Vi").get(address).status_code == 200
+    )
 
 
 def test_a_task_s_judgements_can_be_downloaded(engine: Engine, client: Callable[..., TestClient]) -> None:
     add_pairs(engine)
     admin = client("admin")
     (task,) = all_tasks(engine)
-    assert admin.get(f"/tasks/{task.id}/judgements.jsonl").status_code == 404 and admin.get("/tasks/99").status_code == 404
+    assert (
+        admin.get(f"/tasks/{task.id}/judgements.jsonl").status_code == 404 and admin.get("/tasks/99").status_code == 404
+    )
     judging, hidden = fields(admin.get("/judge").text)
     admin.post(judging, data={**hidden, "choice": "a"})
     assert len(admin.get(f"/tasks/{task.id}/judgements.jsonl").text.splitlines()) == 1
 
 
-def test_a_page_that_was_open_for_days_changes_only_what_somebody_changed_there(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_a_page_that_was_open_for_days_changes_only_what_somebody_changed_there(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     admin = client("admin")
     admin.post("/begin/example")
     address = "/tasks/1"

@@ -45,11 +45,16 @@ def test_a_file_is_judged_after_two_clicks_and_the_preview_follows_each_choice(
     browser.find_element("link text", "Judge").click()
     wait(lambda: "A is better" in text_of(browser))
     with engine.connect() as connection:
-        assert connection.scalars(select(tasks.c.name)).one() == "Sizes" and len(connection.scalars(select(items.c.id)).all()) == 60
+        assert (
+            connection.scalars(select(tasks.c.name)).one() == "Sizes"
+            and len(connection.scalars(select(items.c.id)).all()) == 60
+        )
 
 
 @pytest.mark.long
-def test_a_workbook_with_a_title_is_corrected_by_clicking_alone(site: tuple[str, Engine], browser: Any, tmp_path: Path) -> None:
+def test_a_workbook_with_a_title_is_corrected_by_clicking_alone(
+    site: tuple[str, Engine], browser: Any, tmp_path: Path
+) -> None:
     """Another row has the names, the question about the better answers has a button, and what was chosen stays."""
     address, engine = site
     with engine.begin() as connection:
@@ -62,7 +67,11 @@ def test_a_workbook_with_a_title_is_corrected_by_clicking_alone(site: tuple[str,
     click = lambda *found: wait(lambda: [browser.find_element(*found).click()])
     for line in (2, 3):
         click("xpath", f"//tbody/tr[{line}]/td[1]")
-        wait(lambda line=line: browser.find_element("css selector", f"tr.heading [value='{line}']").get_property("checked"))
+        wait(
+            lambda line=line: browser.find_element("css selector", f"tr.heading [value='{line}']").get_property(
+                "checked"
+            )
+        )
     click("xpath", "//button[@name='use'][.='新回答']")
     wait(lambda: browser.find_element("name", "role-2").get_property("value") == "chosen")
     browser.find_element("css selector", "[name=kind] [value=pair]").click()

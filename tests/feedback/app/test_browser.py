@@ -31,8 +31,16 @@ def count(engine: Engine, state: str = "done") -> int:
 
 TASKS = {
     "pair": (["one", "two"], ["1"], lambda value, shown: value["winner"] == shown[0]),
-    "rank": (["one", "two", "three"], ["2", "1", "3", Keys.ENTER], lambda value, shown: [value["ranks"][n] for n in shown] == [2, 1, 3]),
-    "rate": (["one"], ["4", "5", "5", Keys.ENTER], lambda value, _: value == {"scores": [{"helpful": 4, "honest": 5, "harmless": 5}]}),
+    "rank": (
+        ["one", "two", "three"],
+        ["2", "1", "3", Keys.ENTER],
+        lambda value, shown: [value["ranks"][n] for n in shown] == [2, 1, 3],
+    ),
+    "rate": (
+        ["one"],
+        ["4", "5", "5", Keys.ENTER],
+        lambda value, _: value == {"scores": [{"helpful": 4, "honest": 5, "harmless": 5}]},
+    ),
     "steps": (["1 + 1 = 2\nso 2 + 2 = 5"], ["1", "3", Keys.ENTER], lambda value, _: value == {"labels": [1, -1]}),
     "spans": (
         ["It lies on the coast."],
@@ -56,7 +64,9 @@ PEOPLE = ("/admin/people", "/admin/people/1", "/links", "/api", "/admin/log", "/
 
 def page_key(browser: Any) -> str:
     """What tells a page from the one before; empty while it loads."""
-    script = "return document.readyState === 'complete' ? document.querySelector('[name=key]')?.value ?? document.title : ''"
+    script = (
+        "return document.readyState === 'complete' ? document.querySelector('[name=key]')?.value ?? document.title : ''"
+    )
     try:
         return str(browser.execute_script(script))
     except WebDriverException:  # the page is being left
@@ -74,7 +84,9 @@ def press_and_wait(browser: Any, *keys: str) -> None:
 
 def add_task_of(engine: Engine, kind: str, count: int, overlap: int = 1) -> None:
     texts = [(text, None) for text in TASKS[kind][0]]
-    add_items(engine, add_task(engine, kind, kind, overlap=overlap), [Item(f"question {n}", texts) for n in range(count)])
+    add_items(
+        engine, add_task(engine, kind, kind, overlap=overlap), [Item(f"question {n}", texts) for n in range(count)]
+    )
 
 
 def judged(engine: Engine) -> list[Any]:
@@ -143,7 +155,9 @@ def select_text(browser: Any, start: int, end: int) -> None:
     )
 
 
-def test_the_marked_place_is_stored_and_not_the_first_with_the_same_text(site: tuple[str, Engine], browser: Any) -> None:
+def test_the_marked_place_is_stored_and_not_the_first_with_the_same_text(
+    site: tuple[str, Engine], browser: Any
+) -> None:
     address, engine = site
     add_items(engine, add_task(engine, "spans", "spans"), [Item("question", [(MARKED, None)])])
     browser.get(address)
@@ -163,7 +177,10 @@ def test_the_marked_place_is_stored_and_not_the_first_with_the_same_text(site: t
     browser.refresh()
     wait(lambda: len(browser.find_elements("css selector", ".mark li")) == 2)
     press_and_wait(browser, Keys.ENTER)
-    want = [{"start": second, "end": second + 3, "category": "wrong"}, {"start": last, "end": last + 3, "category": "irrelevant"}]
+    want = [
+        {"start": second, "end": second + 3, "category": "wrong"},
+        {"start": last, "end": last + 3, "category": "irrelevant"},
+    ]
     assert [row.value["spans"] for row in judged(engine)] == [want]
     browser.get(f"{address}/mine/1")
     press_and_wait(browser, Keys.ENTER)
@@ -199,8 +216,12 @@ def test_an_answer_that_need_not_be_given_can_be_taken_back(site: tuple[str, Eng
     add_task_of(engine, "pair", 1)
     browser.get(address)
     for far, clearly in ((True, False), (False, False), (True, False), (False, True)):
-        browser.find_element("css selector", "[name=strength][value='2']" if clearly else "[name=strength][value='3']").click()
-        assert [browser.find_element("css selector", f"[value='{n}'][name=strength]").is_selected() for n in (3, 2)] == [far, clearly]
+        browser.find_element(
+            "css selector", "[name=strength][value='2']" if clearly else "[name=strength][value='3']"
+        ).click()
+        assert [
+            browser.find_element("css selector", f"[value='{n}'][name=strength]").is_selected() for n in (3, 2)
+        ] == [far, clearly]
     browser.find_element("css selector", "[name=strength][value='2']").click()
     press_and_wait(browser, "1")
     assert [row.value["strength"] for row in judged(engine)] == [None]
@@ -288,7 +309,9 @@ def test_every_kind_is_judged_without_javascript(site: tuple[str, Engine], brows
             for place in clicks.get(kind, []):
                 browser.find_element("css selector", place).click()
             if kind in ("spans", "write"):
-                browser.find_element("css selector", "textarea").send_keys("coast" if kind == "spans" else "A good answer.")
+                browser.find_element("css selector", "textarea").send_keys(
+                    "coast" if kind == "spans" else "A good answer."
+                )
             if kind != "pair":
                 browser.find_element("css selector", "#judgement button.main").click()
             wait(lambda done=done: count(engine) == done + 1)
@@ -327,7 +350,9 @@ def test_a_run_is_stopped_with_the_button_on_its_page(site: tuple[str, Engine], 
     address = address.replace("127.0.0.1", "lan.test")
     browser.get(f"{address}/sign-in")
     browser.add_cookie({"name": COOKIE, "value": session})
-    with subprocess.Popen([sys.executable, "-c", HOLDS, str(tmp_path / "runs/now")], stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        [sys.executable, "-c", HOLDS, str(tmp_path / "runs/now")], stdout=subprocess.PIPE, text=True
+    ) as process:
         assert process.stdout is not None and process.stdout.readline() == "held\n"
         make_run(tmp_path / "runs/now", steps=2, status="running", pid=process.pid)
         browser.get(f"{address}/runs")
@@ -351,7 +376,10 @@ def test_forty_attacks_are_inert_wherever_text_is_shown(site: tuple[str, Engine]
     add_items(
         engine,
         add_task(engine, everything, "pair", guideline=everything),
-        [Item([{"role": text, "content": f"{n} {text}"} for text in XSS], [(everything, XSS[n]), (f"{n}", XSS[-n])]) for n in range(1, 9)],
+        [
+            Item([{"role": text, "content": f"{n} {text}"} for text in XSS], [(everything, XSS[n]), (f"{n}", XSS[-n])])
+            for n in range(1, 9)
+        ],
     )
     make_admin(engine)
     for text in XSS:
@@ -359,7 +387,9 @@ def test_forty_attacks_are_inert_wherever_text_is_shown(site: tuple[str, Engine]
     for n in range(6):
         item = next_work(engine, 1, b"any")
         assert item is not None
-        skip(engine, 1, item.assignment, everything) if n == 0 else judge(engine, 1, item.assignment, {"choice": "a"}, f"{n}")
+        skip(engine, 1, item.assignment, everything) if n == 0 else judge(
+            engine, 1, item.assignment, {"choice": "a"}, f"{n}"
+        )
     script = browser.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": WATCH})
     for path in ("/", "/mine", "/admin", "/admin/people"):
         browser.get(address + path)
@@ -377,7 +407,9 @@ def test_axe_finds_no_barrier_on_any_page(site: tuple[str, Engine], browser: Any
     fill(engine, examples)
     make_admin(engine)
     make_run(tmp_path / "runs/one", steps=3)
-    upload = uploads.keep(engine, [("q.csv", io.BytesIO(b"question,one,two,note\nHow?,So.,Or so.,-\nWhy?,Hm.,Ah.,-\n"))], {})
+    upload = uploads.keep(
+        engine, [("q.csv", io.BytesIO(b"question,one,two,note\nHow?,So.,Or so.,-\nWhy?,Hm.,Ah.,-\n"))], {}
+    )
     pages = [
         *LEADS,
         f"/upload/{upload.token}",

@@ -75,7 +75,9 @@ def test_several_questions_by_clicks(site: tuple[str, Engine], browser: Any, kin
     wait(lambda: "All done" in browser.page_source)
     found = judged(engine)
     with engine.connect() as connection:
-        assert list(connection.scalars(select(judgements.c.comment).order_by(judgements.c.id))) == [f"comment {n}" for n in range(COUNT)]
+        assert list(connection.scalars(select(judgements.c.comment).order_by(judgements.c.id))) == [
+            f"comment {n}" for n in range(COUNT)
+        ]
     if kind in ("pair", "rank"):
         assert [row.value["correction"].partition(" corrected ")[2] for row in found] == [str(n) for n in range(COUNT)]
     elif kind in ("write", "edit"):

@@ -65,7 +65,8 @@ def test_a_judgement_is_on_the_disk_before_it_is_acknowledged(tmp_path: Path) ->
     calls = "trace=fsync,fdatasync,pwrite64,ftruncate,write,writev,sendto,sendmsg"
     log = tmp_path / "calls"
     tracer = subprocess.Popen(
-        ["strace", "-f", "-y", "-s", "40", "-e", calls, "-o", str(log), "-p", str(server.process.pid)], stderr=subprocess.PIPE
+        ["strace", "-f", "-y", "-s", "40", "-e", calls, "-o", str(log), "-p", str(server.process.pid)],
+        stderr=subprocess.PIPE,
     )
     assert tracer.stderr is not None
     if "attached" not in (said := tracer.stderr.readline().decode()):
@@ -77,5 +78,9 @@ def test_a_judgement_is_on_the_disk_before_it_is_acknowledged(tmp_path: Path) ->
     tracer.wait()
     lines = log.read_text().splitlines()
     answer = next(n for n, line in enumerate(lines) if "HTTP/1.1 303" in line)
-    written = max(n for n, line in enumerate(lines[:answer]) if "feedback.sqlite" in line and re.search("pwrite64|ftruncate", line))
+    written = max(
+        n
+        for n, line in enumerate(lines[:answer])
+        if "feedback.sqlite" in line and re.search("pwrite64|ftruncate", line)
+    )
     assert any(re.search(r"(fsync|fdatasync)\(\d+<.*feedback\.sqlite", line) for line in lines[written:answer]), lines

@@ -14,5 +14,7 @@ def test_an_estimate_takes_no_time_from_a_training_that_has_begun(monkeypatch: p
     estimates = Estimates()
     assert estimates.of(["dpo"], []).pending
     estimates.stop()
-    assert process.returncode is not None and estimates.of(["dpo"], []).pending, "and it is made again when somebody asks"
+    assert process.returncode is not None and estimates.of(["dpo"], []).pending, (
+        "and it is made again when somebody asks"
+    )
     estimates.stop()

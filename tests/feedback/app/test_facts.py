@@ -68,8 +68,12 @@ def test_each_document_is_read_or_named_with_the_reason(client: Client, project:
     page = upload(admin, *((file.name, file.read_bytes()) for file in (*sorted(COFFEE.iterdir()), scan)))
     read = re.findall(r"<b>([\w.]+)</b><span class=\"hint\">(\d+) passages", page)
     assert read == [("machines.pdf", "11"), ("orders.docx", "10"), ("prices.xlsx", "7")]
-    assert re.search(r"scan\.pdf</b>\s*<span class=\"error\">Not read: this document has no text\..*\(OCR\)", page), page
-    assert (COFFEE / "not-known.txt").read_text().strip().replace("'", "&#39;") in page, "the team's sentence comes with its documents"
+    assert re.search(r"scan\.pdf</b>\s*<span class=\"error\">Not read: this document has no text\..*\(OCR\)", page), (
+        page
+    )
+    assert (COFFEE / "not-known.txt").read_text().strip().replace("'", "&#39;") in page, (
+        "the team's sentence comes with its documents"
+    )
     assert "your 3 documents" in admin.get("/begin").text
     asked = admin.get("/facts", params={"q": "How long is the warranty of a grinder?"}).text
     assert "machines.pdf · Warranty" in asked and "three years" in asked and "Travel press" not in asked
@@ -91,7 +95,9 @@ def test_a_corrected_price_is_told_at_the_next_question(client: Client) -> None:
 def test_who_judges_sees_what_the_documents_say_now(client: Client) -> None:
     admin, annotator = client("admin"), client("annotator")
     upload(admin, prices(249))
-    preview = admin.post("/upload", files={"files": ("a.csv", b"question,a,b\nHow much is the Pico?,249 euros,I guess 100\n")})
+    preview = admin.post(
+        "/upload", files={"files": ("a.csv", b"question,a,b\nHow much is the Pico?,249 euros,I guess 100\n")}
+    )
     admin.post(preview.url.path, data={"action": "add"})
     assert "Price: 249 euros" in annotator.get("/judge").text
     upload(admin, prices(299))
@@ -122,7 +128,14 @@ def test_everything_of_the_project_reads_them(
     admin, folder = client("admin"), str(folder_of(project))
     made(runs, str, 2)
     judged(engine, 20)
-    form = {"run": "mine", "questions": "How much is the Pico?", "model1": "smollm2", "model": "smollm2", "method": "dpo", "title": "Reads"}
+    form = {
+        "run": "mine",
+        "questions": "How much is the Pico?",
+        "model1": "smollm2",
+        "model": "smollm2",
+        "method": "dpo",
+        "title": "Reads",
+    }
 
     def words() -> list[str]:
         started.clear()
@@ -135,20 +148,30 @@ def test_everything_of_the_project_reads_them(
     answering, comparing, learning = words()
     assert f"--facts {folder}" in answering and f"--facts {folder}" in comparing
     (copy,) = re.findall(r'facts="(\S+)"', learning)
-    assert sorted(file.name for file in Path(copy).iterdir()) == ["prices.csv"], "who corrects a price can still continue the training"
+    assert sorted(file.name for file in Path(copy).iterdir()) == ["prices.csv"], (
+        "who corrects a price can still continue the training"
+    )
 
-    preview = admin.post("/upload", files={"files": ("a.csv", b"question,a,b\nHow much is the Pico?,249 euros,I guess 100\n")})
+    preview = admin.post(
+        "/upload", files={"files": ("a.csv", b"question,a,b\nHow much is the Pico?,249 euros,I guess 100\n")}
+    )
     assert "Price: 249 euros" in preview.text, "the preview shows what people will see"
     admin.post(preview.url.path, data={"action": "add"})
     with engine.connect() as connection:
         prompt = connection.scalars(select(items.c.prompt).order_by(items.c.id.desc())).first()
-    assert "249 euros" in prompt[0]["content"] and prompt[0]["facts"]["sources"] == ["prices.csv"] and prompt[1]["role"] == "user"
+    assert (
+        "249 euros" in prompt[0]["content"]
+        and prompt[0]["facts"]["sources"] == ["prices.csv"]
+        and prompt[1]["role"] == "user"
+    )
 
     chat = admin.post("/chat", data={"message": "How much is the Pico?"})
     assert "249 euros" in chat.text and "answer 2 of" in chat.text, "both models were given the facts and the question"
 
 
-def test_who_tries_a_model_sees_what_it_read(client: Client, engine: Engine, runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_tries_a_model_sees_what_it_read(
+    client: Client, engine: Engine, runs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The facts are those for the newest question, and a vote remembers them."""
 
     class Reads(Model):
@@ -158,34 +181,56 @@ def test_who_tries_a_model_sees_what_it_read(client: Client, engine: Engine, run
     monkeypatch.setattr(try_model, "speaker", lambda word: (word, Reads("new" if word.endswith("final") else "old")))
     made(runs, str, 2)
     admin = client("admin")
-    upload(admin, prices(249), ("shop.md", b"# Repairs\n\nA repair takes ten days.\n\n# Returns\n\n" + b"You can return boots. " * 30))
+    upload(
+        admin,
+        prices(249),
+        ("shop.md", b"# Repairs\n\nA repair takes ten days.\n\n# Returns\n\n" + b"You can return boots. " * 30),
+    )
     page = admin.post("/try", data={"run": "mine", "message": "How much is the Pico?"}).text
     assert page.count("249 euros") >= 2 and page.count("It read: prices.csv<") == 2
     page = admin.post("/try", data={**remembered(page), "message": "How many days does a repair take?"}).text
     assert page.count("It read: shop.md<") == 2 and "ten days" in page
-    invents = {**remembered(page), "answers": json.dumps([{"text": "It takes ten days."}, {"text": "It takes 99 days."}])}
+    invents = {
+        **remembered(page),
+        "answers": json.dumps([{"text": "It takes ten days."}, {"text": "It takes 99 days."}]),
+    }
     page_after = admin.post("/try", data=invents).text
     assert page_after.count("elsewhere reads what the documents say: A repair takes ten days.") == 1
     admin.post("/try/better", data={**remembered(page), "chosen": "1"})
     with engine.connect() as connection:
         prompt = connection.scalars(select(items.c.prompt)).one()
-    assert prompt[0]["facts"]["sources"] == ["shop.md"] and [turn["role"] for turn in prompt] == ["system", "user", "assistant", "user"]
+    assert prompt[0]["facts"]["sources"] == ["shop.md"] and [turn["role"] for turn in prompt] == [
+        "system",
+        "user",
+        "assistant",
+        "user",
+    ]
 
 
-def test_a_model_writes_questions_and_the_lead_corrects_them(client: Client, runs: Path, project: Path, started: list[list[str]]) -> None:
+def test_a_model_writes_questions_and_the_lead_corrects_them(
+    client: Client, runs: Path, project: Path, started: list[list[str]]
+) -> None:
     admin = client("admin")
     assert admin.post("/facts/questions", data={"model1": "smollm2"}).status_code == 400, "there are no documents"
     upload(admin, prices(249))
     page = admin.post("/facts/questions", data={"model1": "smollm2", "n": "2"})
     file = runs / "questions" / "questions.jsonl"
     assert started == [["questions", str(folder_of(project)), "--model", "smollm2", "-n", "2", "--output", str(file)]]
-    rows = [{"prompt": f"Question {n}?", "reference_answer": f"Answer {n}", "meta": {"source": "prices.csv"}} for n in range(3)]
+    rows = [
+        {"prompt": f"Question {n}?", "reference_answer": f"Answer {n}", "meta": {"source": "prices.csv"}}
+        for n in range(3)
+    ]
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
     page = admin.get(str(page.url))
     form = form_of(page.text, "/facts/questions/save")
     assert (form["question-1"], form["answer-1"], form["source-1"]) == ("Question 1?", "Answer 1", "prices.csv")
     del form["use-0"]
-    form |= {"question-1": "<b>How</b> much?", "answer-1": "249 euros\r\nor less", "question-4": "Who are you?", "then": "answer"}
+    form |= {
+        "question-1": "<b>How</b> much?",
+        "answer-1": "249 euros\r\nor less",
+        "question-4": "Who are you?",
+        "then": "answer",
+    }
     page = admin.post("/facts/questions/save", data=form)
     assert "They answer the 3 questions to your documents." in page.text
     started.clear()
@@ -219,7 +264,9 @@ def test_inventions_are_counted_apart_from_what_people_prefer(client: Client, en
         ).all()
         for number, value, meta in said:  # everybody marks the old answers 0 to 2, and one of them the new answer 1
             marked = [0] * (meta["record"] != "r3") + [1] * (meta["record"] == "r1" and number < 5)
-            connection.execute(update(judgements).where(judgements.c.id == number).values(value={**value, "invented": marked}))
+            connection.execute(
+                update(judgements).where(judgements.c.id == number).values(value={**value, "invented": marked})
+            )
     page = admin.get("/compare?run=mine").text
     assert "People prefer the new answers" in page or "It cannot be told yet" in page
     assert "not there in 1 of 4 new answers. Before the training it was 3 of 4." in page
@@ -236,7 +283,9 @@ def test_inventions_are_counted_apart_from_what_people_prefer(client: Client, en
         ("The Pico!", []),
     ],
 )
-def test_the_words_that_an_answer_took_are_marked_from_the_first_to_the_last(answer: str, words: list[str], tmp_path: Path) -> None:
+def test_the_words_that_an_answer_took_are_marked_from_the_first_to_the_last(
+    answer: str, words: list[str], tmp_path: Path
+) -> None:
     (tmp_path / "a.txt").write_text("The Pico costs 12.50 euros.\n\nAsk for a paper filter with the Pico.")
     turns, _ = open_facts(tmp_path).tell_plain([{"role": "user", "content": "How much is the Pico?"}])
     turns[0][FACTS] = {"sources": ["a.txt"]}

@@ -13,15 +13,26 @@ from tests.feedback.app.test_app import client, engine, runs  # noqa: F401 - fix
 from tests.feedback.projects import people
 
 
-def test_who_prefers_short_answers_is_not_said_to_prefer_long_ones(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_who_prefers_short_answers_is_not_said_to_prefer_long_ones(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     """Both models write short and long answers. A second person judges a test item alone, and has no part in the results."""
     task = add_task(engine, "pairs", "pair")
     texts = [("brief " * (1 + n % 3), "long " * (9 + n)) for n in range(40)]
-    answers = [[(short, "one"), (long, "two")] if n % 2 else [(long, "one"), (short, "two")] for n, (short, long) in enumerate(texts)]
+    answers = [
+        [(short, "one"), (long, "two")] if n % 2 else [(long, "one"), (short, "two")]
+        for n, (short, long) in enumerate(texts)
+    ]
     add_items(engine, task, [Item(f"question {n}", both) for n, both in enumerate(answers)])
     first, second = people(engine, 2)
     while work := next_work(engine, first, b"secret"):
-        judge(engine, first, work.assignment, {"choice": "ab"[len(work.texts[0]) > len(work.texts[1])]}, str(work.assignment))
+        judge(
+            engine,
+            first,
+            work.assignment,
+            {"choice": "ab"[len(work.texts[0]) > len(work.texts[1])]},
+            str(work.assignment),
+        )
     add_items(engine, task, [Item("test", [("a", "one"), ("b", "two")], gold={"winner": 0, "both_bad": False})])
     work = next_work(engine, second, b"secret")
     assert work is not None and work.prompt == "test"

@@ -49,7 +49,13 @@ def test_two_models_answer_in_the_background(
     monkeypatch.setenv("MY_KEY", "sk-secret-one")
     monkeypatch.setenv("OPENAI_API_KEY", "sk-secret-two")
     admin, url = client("admin"), f"http://127.0.0.1:{server.server_port}/v1"
-    form = {"questions": "What is tea?\nWho are you?", "name": "Tea", "overlap": "2", "model1": "other", "other1": f"{url}#model-a"}
+    form = {
+        "questions": "What is tea?\nWho are you?",
+        "name": "Tea",
+        "overlap": "2",
+        "model1": "other",
+        "other1": f"{url}#model-a",
+    }
     seen, answer = threading.Event(), server.reply
     server.reply = lambda body, count: seen.wait(NEVER) and answer(body, count)
     page = admin.post("/generate", data={**form, "key1": "MY_KEY", "model2": "other", "other2": f"{url}#model-b"})
@@ -59,13 +65,18 @@ def test_two_models_answer_in_the_background(
     wait(lambda: re.search("wait to be judged|role=.alert", admin.get(address).text))
     text = admin.get(address).text
     assert "2 pairs of answers wait" in text and "Who are you? Yes, b." in text
-    assert texts(engine) == {q: {(f"{q} Yes, {m}.", f"model-{m}") for m in "ab"} for q in ("What is tea?", "Who are you?")}
+    assert texts(engine) == {
+        q: {(f"{q} Yes, {m}.", f"model-{m}") for m in "ab"} for q in ("What is tea?", "Who are you?")
+    }
     with engine.connect() as connection:
         assert connection.execute(select(tasks.c.name, tasks.c.overlap)).all() == [("Tea", 2)]
     assert not re.search("model-[ab]", client("annotator").get("/judge").text)
     folder = next(Path(address_of(engine)).parent.glob("runs/answers-*"))
     assert "sk-secret" not in "".join(file.read_text() for file in folder.rglob("*") if file.is_file())
-    assert {headers["authorization"] for _, headers in server.headers} == {"Bearer sk-secret-one", "Bearer sk-secret-two"}
+    assert {headers["authorization"] for _, headers in server.headers} == {
+        "Bearer sk-secret-one",
+        "Bearer sk-secret-two",
+    }
 
 
 @pytest.mark.parametrize(
@@ -91,9 +102,18 @@ def test_mistakes_are_said_before_anything_starts(
         assert "What is tea?" in answer.text, "what was written is still there"
 
 
-def test_one_command_does_the_same_with_one_model_and_a_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_command_does_the_same_with_one_model_and_a_table(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "questions.csv").write_text("question,team\nWhat is tea?,a\nWho are you?,b\n")
-    words: list[Any] = ["--model", tiny.save(tmp_path / "model"), "--project", tmp_path / "project", "--output", tmp_path / "out"]
+    words: list[Any] = [
+        "--model",
+        tiny.save(tmp_path / "model"),
+        "--project",
+        tmp_path / "project",
+        "--output",
+        tmp_path / "out",
+    ]
     command = ["feedback", "generate", str(tmp_path / "questions.csv"), *map(str, words), "--max-new-tokens", "8"]
     assert main(command) == 0 and "2 pairs of answers added" in capsys.readouterr().out
     found = texts(open_database(str(tmp_path / "project")))
@@ -108,7 +128,9 @@ def test_a_model_writes_the_second_answer_to_questions_with_one(
     """The others are added at once, and all are one task. What a document says about a question keeps no answer apart."""
     admin, url = client("admin"), f"http://127.0.0.1:{server.server_port}/v1"
     admin.post("/facts", files={"files": ("opening.txt", "We are open from 8 to 18.")})
-    both = "".join(f"Do you sell {one}?,We sell good {one}.,See our list of {one}.\n" for one in ("tea", "milk", "salt"))
+    both = "".join(
+        f"Do you sell {one}?,We sell good {one}.,See our list of {one}.\n" for one in ("tea", "milk", "salt")
+    )
     rows = f"Question,Reply from Jonas,Template\n{both}Are you open?,From 8 to 18.,\nWho are you?,,We are a shop.\n"
     page = upload(admin, rows, "week 2.csv")
     assert "2 questions have one answer" in page.text
@@ -118,7 +140,10 @@ def test_a_model_writes_the_second_answer_to_questions_with_one(
     address = str(admin.post("/generate", data=form).url)
     wait(lambda: re.search("wait to be judged|role=.alert", admin.get(address).text))
     found = texts(engine)
-    assert found.pop("Do you sell tea?") == {("We sell good tea.", "Reply from Jonas"), ("See our list of tea.", "Template")}
+    assert found.pop("Do you sell tea?") == {
+        ("We sell good tea.", "Reply from Jonas"),
+        ("See our list of tea.", "Template"),
+    }
     assert {question: found[question] for question in ("Are you open?", "Who are you?")} == {
         "Are you open?": {("From 8 to 18.", "Reply from Jonas"), ("Are you open? Yes, a.", "model-a")},
         "Who are you?": {("We are a shop.", "Template"), ("Who are you? Yes, a.", "model-a")},
@@ -135,8 +160,19 @@ def test_a_model_whose_template_takes_no_system_turn_reads_facts_too(tmp_path: P
         "{% if messages[0].role == 'system' %}{{ raise_exception('no') }}{% endif %}" + tiny.TEMPLATE
     )
     (tmp_path / "questions.txt").write_text("How much is tea?\n")
-    words = ["--facts", tmp_path / "tea.txt", "--model", model, "--project", tmp_path / "project", "--output", tmp_path / "out"]
-    assert main(["feedback", "generate", str(tmp_path / "questions.txt"), *map(str, words), "--max-new-tokens", "8"]) == 0
+    words = [
+        "--facts",
+        tmp_path / "tea.txt",
+        "--model",
+        model,
+        "--project",
+        tmp_path / "project",
+        "--output",
+        tmp_path / "out",
+    ]
+    assert (
+        main(["feedback", "generate", str(tmp_path / "questions.txt"), *map(str, words), "--max-new-tokens", "8"]) == 0
+    )
     assert list(texts(open_database(str(tmp_path / "project")))) == ["How much is tea?"]
 
 

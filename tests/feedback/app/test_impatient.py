@@ -42,7 +42,9 @@ def test_a_key_that_is_pressed_twice_judges_one_item(site: tuple[str, Engine], b
     assert second != first and [row.value["winner"] == row.shown[0] for row in judged(engine)] == [True, False]
 
 
-def test_undo_behind_a_refused_judgement_leaves_the_one_before(site: tuple[str, Engine], slow: tuple[str, SlowLine], browser: Any) -> None:
+def test_undo_behind_a_refused_judgement_leaves_the_one_before(
+    site: tuple[str, Engine], slow: tuple[str, SlowLine], browser: Any
+) -> None:
     address, line = slow
     add_task_of(site[1], "steps", 3)
     browser.get(address)
@@ -55,11 +57,15 @@ def test_undo_behind_a_refused_judgement_leaves_the_one_before(site: tuple[str, 
     press(browser, "u")
     line.open.set()
     wait(lambda: page_key(browser) == second and browser.find_element("css selector", ".actions .error").text)
-    browser.execute_async_script("fetch(location).then(arguments[0])")  # whatever else the page had to send has been sent
+    browser.execute_async_script(
+        "fetch(location).then(arguments[0])"
+    )  # whatever else the page had to send has been sent
     assert count(site[1]) == 1 and "POST /undo" not in line.asked
 
 
-def test_nothing_is_written_into_an_answer_that_is_on_its_way(site: tuple[str, Engine], slow: tuple[str, SlowLine], browser: Any) -> None:
+def test_nothing_is_written_into_an_answer_that_is_on_its_way(
+    site: tuple[str, Engine], slow: tuple[str, SlowLine], browser: Any
+) -> None:
     address, line = slow
     add_task_of(site[1], "write", 1)
     browser.get(address)
@@ -125,7 +131,9 @@ def test_after_a_correction_the_next_question_has_its_own_address(site: tuple[st
     assert "1 judged, 1 left." in browser.page_source and "Saved" in browser.page_source
 
 
-def test_an_answer_that_was_taken_back_is_not_there_again_after_a_reload(site: tuple[str, Engine], browser: Any) -> None:
+def test_an_answer_that_was_taken_back_is_not_there_again_after_a_reload(
+    site: tuple[str, Engine], browser: Any
+) -> None:
     address, engine = site
     add_task_of(engine, "pair", 1)
     browser.get(address)

@@ -52,12 +52,25 @@ class Shop(NamedTuple):
     def rows(self, prices: Sequence[str]) -> list[tuple[str, str, str]]:
         """Each question about each coffee, with both answers."""
         named = [{"name": name, "price": price} for name, price in zip(self.coffees, prices, strict=True)]
-        return [(q.format(**one), kind.format(**one), stiff.format(**one)) for q, kind, stiff in self.asked for one in named]
+        return [
+            (q.format(**one), kind.format(**one), stiff.format(**one)) for q, kind, stiff in self.asked for one in named
+        ]
 
 
 SHOPS = {
     "en": Shop(
-        ("Yirgacheffe", "Sidamo", "Mandheling", "Antigua", "Tarrazu", "Huila", "Mogiana", "Kilimanjaro", "Monsoon", "Decaf Sierra"),
+        (
+            "Yirgacheffe",
+            "Sidamo",
+            "Mandheling",
+            "Antigua",
+            "Tarrazu",
+            "Huila",
+            "Mogiana",
+            "Kilimanjaro",
+            "Monsoon",
+            "Decaf Sierra",
+        ),
         ("No.", "Date", "Question", "Answer from Jonas", "Template", "Remark"),
         "Lindenbrew: what customers asked",
         "Please do not change the numbers!",
@@ -72,9 +85,21 @@ SHOPS = {
                 "Yes! Grind {name} finely, and give it 25 seconds.",
                 "The product is suitable for this method.",
             ),
-            ("Do you have {name}?", "We do! Order {name} before noon, and it leaves today.", "Availability may change without notice."),
-            ("Can I get {name} as a gift?", "Of course! We wrap {name} and add a card.", "Gift options can be selected at checkout."),
-            ("How long does {name} stay fresh?", "Six weeks, if you keep {name} dry and dark.", "Please refer to the date on the package."),
+            (
+                "Do you have {name}?",
+                "We do! Order {name} before noon, and it leaves today.",
+                "Availability may change without notice.",
+            ),
+            (
+                "Can I get {name} as a gift?",
+                "Of course! We wrap {name} and add a card.",
+                "Gift options can be selected at checkout.",
+            ),
+            (
+                "How long does {name} stay fresh?",
+                "Six weeks, if you keep {name} dry and dark.",
+                "Please refer to the date on the package.",
+            ),
         ),
         "Be friendly and short.",
         "Never promise a day of delivery.",
@@ -82,7 +107,18 @@ SHOPS = {
         "It should say hello.",
     ),
     "zh": Shop(
-        ("耶加雪菲", "西达摩", "曼特宁", "安提瓜", "塔拉珠", "蕙兰", "摩吉安娜", "乞力马扎罗", "季风马拉巴", "低因咖啡"),
+        (
+            "耶加雪菲",
+            "西达摩",
+            "曼特宁",
+            "安提瓜",
+            "塔拉珠",
+            "蕙兰",
+            "摩吉安娜",
+            "乞力马扎罗",
+            "季风马拉巴",
+            "低因咖啡",
+        ),
         ("编号", "日期", "问题", "小林的回答", "模板", "备注"),
         "椴树咖啡：顾客的问题",
         "请不要改动编号！",
@@ -194,7 +230,9 @@ class Team:
 
     def upload(self) -> None:
         rows = self.shop.rows(PRICES)[:FIRST]
-        self.browser.find_element("css selector", "#send [type=file]").send_keys(self.write_questions("Questions", rows))
+        self.browser.find_element("css selector", "#send [type=file]").send_keys(
+            self.write_questions("Questions", rows)
+        )
         add = plural("Add {n} question", "Add {n} questions", n=FIRST)
         self.lead.see(add)
         self.lead.look("check-the-file")
@@ -294,7 +332,9 @@ class Team:
 
     def change_a_price(self) -> None:
         self.browser.get(f"{self.lead.app.address}/facts")
-        self.browser.find_element("css selector", "[data-now]").send_keys(self.write_prices("prices in April", NEW_PRICES))
+        self.browser.find_element("css selector", "[data-now]").send_keys(
+            self.write_prices("prices in April", NEW_PRICES)
+        )
         self.lead.see("prices in April.xlsx")
         self.lead.write("q", self.shop.rows(NEW_PRICES)[0][0])
         self.lead.click("Show")
@@ -307,7 +347,9 @@ class Team:
         self.browser.find_element("css selector", ".rows a").click()
         self.lead.click("Add more questions")
         self.lead.look("add-more")
-        self.browser.find_element("css selector", "#send [type=file]").send_keys(self.write_questions("April", self.shop.rows(NEW_PRICES)))
+        self.browser.find_element("css selector", "#send [type=file]").send_keys(
+            self.write_questions("April", self.shop.rows(NEW_PRICES))
+        )
         add = plural("Add {n} question", "Add {n} questions", n=ALL - FIRST + 1)
         self.lead.see(add)
         self.lead.look("check-the-second-file")
@@ -325,14 +367,27 @@ class Team:
         for row in rows:
             texts = [response["text"] for response in row["responses"]]
             outcomes = [(one.get("outcome", 1.0), one) for one in row["comparisons"]]
-            good |= {texts[one["first"] if outcome > 0.5 else one["second"]] for outcome, one in outcomes if outcome != 0.5}
+            good |= {
+                texts[one["first"] if outcome > 0.5 else one["second"]] for outcome, one in outcomes if outcome != 0.5
+            }
         held_out = (run / "held-out.jsonl").read_text(encoding="utf-8")
         assert good and not good & self.bad, "nothing that somebody called bad"
-        own = {one["text"] for file in run.parent.glob("compared-march/answers/*.jsonl") for row in _rows(file) for one in row["responses"]}
-        assert own and not own & {one["text"] for row in rows for one in row["responses"]}, "no answer of the first model"
-        assert self.corrections - good == {text for text in self.corrections if text in held_out}, "every corrected answer"
+        own = {
+            one["text"]
+            for file in run.parent.glob("compared-march/answers/*.jsonl")
+            for row in _rows(file)
+            for one in row["responses"]
+        }
+        assert own and not own & {one["text"] for row in rows for one in row["responses"]}, (
+            "no answer of the first model"
+        )
+        assert self.corrections - good == {text for text in self.corrections if text in held_out}, (
+            "every corrected answer"
+        )
         first, second = (self.shop.rows(prices)[0][1] for prices in (PRICES, NEW_PRICES))
-        assert first not in good and (second in good or second in self.bad or second in held_out), "the new price, and not the old one"
+        assert first not in good and (second in good or second in self.bad or second in held_out), (
+            "the new price, and not the old one"
+        )
         config = json.loads((run / "run.json").read_text(encoding="utf-8"))["config"]
         assert config["model"] == str(self.folder / "runs/march/final"), "it went on from last week"
 

@@ -49,7 +49,9 @@ def until_the_next_item_is_loaded(browser: Any) -> None:
     """The page does so in advance, while somebody reads."""
     loaded = "return performance.getEntriesByType('resource').some((one) => one.name.includes('/judge/after/'))"
     wait(lambda: browser.execute_script(loaded))
-    browser.execute_async_script("fetch(location).then((answer) => answer.text()).then(arguments[0])")  # the page has read the one before
+    browser.execute_async_script(
+        "fetch(location).then((answer) => answer.text()).then(arguments[0])"
+    )  # the page has read the one before
 
 
 def status(browser: Any) -> str:
@@ -74,7 +76,9 @@ def test_the_next_item_is_there_before_the_judgement_arrives_and_each_is_one_req
     assert [one.split()[0] for one in line.asked] == ["POST"] * 4, line.asked
 
 
-def test_a_refused_judgement_comes_back_with_the_reason(site: tuple[str, Engine], slow: tuple[str, SlowLine], browser: Any) -> None:
+def test_a_refused_judgement_comes_back_with_the_reason(
+    site: tuple[str, Engine], slow: tuple[str, SlowLine], browser: Any
+) -> None:
     """The next item is on the screen already, and so is what somebody chose there."""
     address, line = slow
     add_task_of(site[1], "steps", 2)
@@ -96,7 +100,9 @@ def test_a_refused_judgement_comes_back_with_the_reason(site: tuple[str, Engine]
 
 
 @pytest.mark.long
-def test_keys_say_how_much_better_and_a_correction_begins_with_the_answer(site: tuple[str, Engine], browser: Any) -> None:
+def test_keys_say_how_much_better_and_a_correction_begins_with_the_answer(
+    site: tuple[str, Engine], browser: Any
+) -> None:
     address, engine = site
     task = add_task(engine, "pair", "pair", options={"comments": True})
     add_items(engine, task, [Item(f"question {n}", [("one", None), ("two", None)]) for n in range(2)])
@@ -115,14 +121,19 @@ def test_keys_say_how_much_better_and_a_correction_begins_with_the_answer(site: 
     assert [row.value["strength"] for row in judged(engine)] == [3, None]
     assert [row.value.get("correction") for row in judged(engine)] == [f"{text} more", None]
     with engine.connect() as connection:
-        assert list(connection.scalars(select(judgements.c.comment).order_by(judgements.c.id))) == ["Longer, not better.", None]
+        assert list(connection.scalars(select(judgements.c.comment).order_by(judgements.c.id))) == [
+            "Longer, not better.",
+            None,
+        ]
     browser.get(f"{address}/mine?search=longer")
     rows = browser.find_elements("css selector", ".rows li")
     assert len(rows) == 1 and "A is better · Far · “Longer, not better.”" in rows[0].text
 
 
 @pytest.mark.long
-def test_an_item_for_later_comes_at_the_end_and_undo_works_on_the_last_page(site: tuple[str, Engine], browser: Any) -> None:
+def test_an_item_for_later_comes_at_the_end_and_undo_works_on_the_last_page(
+    site: tuple[str, Engine], browser: Any
+) -> None:
     address, engine = site
     add_task_of(engine, "pair", 2)
     browser.get(address)
@@ -147,7 +158,9 @@ def test_a_draft_outlives_its_tab(site: tuple[str, Engine], browser: Any) -> Non
     press(browser, "An hour of work.")
     browser.close()
     browser.switch_to.window(first)
-    wait(lambda: "work." in browser.execute_script("return JSON.stringify(localStorage)"))  # tabs hear of each other's changes later
+    wait(
+        lambda: "work." in browser.execute_script("return JSON.stringify(localStorage)")
+    )  # tabs hear of each other's changes later
     browser.get(address)
     assert browser.find_element("name", "text").get_property("value") == "An hour of work."
     press_and_wait(browser, Keys.CONTROL + Keys.ENTER)

@@ -41,14 +41,22 @@ def judge(browser: TestClient, count: int = 1) -> str:
     return str(page)
 
 
-def test_a_crowd_worker_judges_what_was_asked_and_gets_the_code(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_a_crowd_worker_judges_what_was_asked_and_gets_the_code(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     add_pairs(engine, 5)
     admin, worker = client("admin"), client()
     address = f"{make(admin)}?PROLIFIC_PID=5f00aa&STUDY_ID=1"
     page = worker.get(address).text
-    assert "2 in all" in page and "5f00aa" in page and "password" not in page.partition("<main")[2].replace("no password", "")
+    assert (
+        "2 in all" in page
+        and "5f00aa" in page
+        and "password" not in page.partition("<main")[2].replace("no password", "")
+    )
     page = worker.post(address, data={"outside_id": "5f00aa"}).text
-    assert "is better" in page and CODE not in page and re.search(r"<b>0</b> judged, <b>2</b> left|0 judged, 2 left", page)
+    assert (
+        "is better" in page and CODE not in page and re.search(r"<b>0</b> judged, <b>2</b> left|0 judged, 2 left", page)
+    )
     assert CODE not in judge(worker)
     page = judge(worker)
     assert f'value="{CODE}"' in page and f'href="{ADDRESS}"' in page and "is better" not in page
@@ -60,7 +68,9 @@ def test_a_crowd_worker_judges_what_was_asked_and_gets_the_code(engine: Engine, 
     assert CODE not in again.get("/").text
 
 
-def test_who_chooses_a_name_comes_back_by_the_same_browser_only(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_who_chooses_a_name_comes_back_by_the_same_browser_only(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     add_pairs(engine, 5)
     address, anna, other = make(client("admin")), client(), client()
     anna.post(address, data={"name": "Anna"})
@@ -69,7 +79,9 @@ def test_who_chooses_a_name_comes_back_by_the_same_browser_only(engine: Engine, 
     answer = other.post(address, data={"name": "Anna"})
     assert answer.status_code == 400 and "somebody else has this name" in answer.text
     assert other.post(address, data={"name": "admin"}).status_code == 400
-    assert other.post(address, data={"name": "admin", "outside_id": "admin"}).status_code == 200 and of_name(engine, "admin 2")
+    assert other.post(address, data={"name": "admin", "outside_id": "admin"}).status_code == 200 and of_name(
+        engine, "admin 2"
+    )
     assert other.get("/admin/people").status_code == 403
 
 
@@ -91,12 +103,17 @@ def test_a_link_that_is_over_says_why_and_who_joined_before_goes_on(
         connection.execute(update(links_table).values(change))
     late = client()
     answers = [late.get(address), late.post(address, data={"outside_id": "late"})]
-    assert all(message in answer.text and "Ask whoever sent it" in answer.text for answer in answers) and of_name(engine, "late") is None
+    assert (
+        all(message in answer.text and "Ask whoever sent it" in answer.text for answer in answers)
+        and of_name(engine, "late") is None
+    )
     assert CODE in judge(first, 2)
     assert client().post(address, data={"outside_id": "first"}).status_code == 200
 
 
-def test_what_was_judged_for_one_link_does_not_count_for_another(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_what_was_judged_for_one_link_does_not_count_for_another(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     add_pairs(engine, 6)
     admin, worker = client("admin"), client()
     one, two = make(admin), make(admin, name="second", code="SECOND")
@@ -118,11 +135,19 @@ def test_who_fails_the_test_items_is_told_why(engine: Engine, client: Callable[.
     page = worker.post(make(client("admin"), wanted="3"), data={"name": "Kim"}).text
     for _ in range(2):
         address, hidden = fields(page)
-        page = worker.post(address, data={**hidden, "choice": "a" if page.index(">bad<") < page.index(">good<") else "b"}).text
-    assert "You differ from it too often." in page and "You judged 2 questions, and they are saved" in page and CODE not in page
+        page = worker.post(
+            address, data={**hidden, "choice": "a" if page.index(">bad<") < page.index(">good<") else "b"}
+        ).text
+    assert (
+        "You differ from it too often." in page
+        and "You judged 2 questions, and they are saved" in page
+        and CODE not in page
+    )
 
 
-def test_where_the_items_run_out_only_who_skipped_none_gets_the_code(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_where_the_items_run_out_only_who_skipped_none_gets_the_code(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     add_pairs(engine, 2)
     address = make(client("admin"), wanted="10")
     diligent, lazy, idle = client(), client(), client()
@@ -140,7 +165,9 @@ def test_where_the_items_run_out_only_who_skipped_none_gets_the_code(engine: Eng
     assert CODE not in idle.get("/").text
 
 
-def test_an_id_of_a_platform_opens_no_account_with_more_rights(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_an_id_of_a_platform_opens_no_account_with_more_rights(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     address = make(client("admin"))
     client().post(address, data={"outside_id": "w"})
     worker = of_name(engine, "w")
@@ -173,7 +200,9 @@ def test_a_link_gives_its_tasks(engine: Engine, client: Callable[..., TestClient
         ({"name": " "}, "1 to 80 characters"),
     ],
 )
-def test_a_wrong_link_is_explained_and_what_was_typed_stays(client: Callable[..., TestClient], wrong: dict[str, str], message: str) -> None:
+def test_a_wrong_link_is_explained_and_what_was_typed_stays(
+    client: Callable[..., TestClient], wrong: dict[str, str], message: str
+) -> None:
     form = {"name": "my crowd", "places": "3", "wanted": "2", "code": "X"} | wrong
     answer = client("admin").post("/links", data=form)
     assert answer.status_code == 400 and message in answer.text and f'value="{form["name"]}"' in answer.text

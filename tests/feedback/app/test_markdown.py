@@ -91,7 +91,9 @@ def test_what_a_model_thinks_first_is_folded_and_stays_text() -> None:
 
 def test_an_image_is_a_link_with_its_alternative_text() -> None:
     page = markdown('![a "red" chart](https://example.com/a&b.png)')
-    assert '<a class="image" href="https://example.com/a&amp;b.png"' in page and '>a "red" chart</a>' in html.unescape(page)
+    assert '<a class="image" href="https://example.com/a&amp;b.png"' in page and '>a "red" chart</a>' in html.unescape(
+        page
+    )
     assert "<img" not in page and visible("![](https://example.com/c.png)") == "![](https://example.com/c.png)"
 
 
@@ -106,12 +108,24 @@ def test_formulas_are_drawn() -> None:
     """As MathML of the same structure as the book's: a fraction of a sum over a root, aligned lines, and cases."""
     pytest.importorskip("latex2mathml")
     tags = lambda text: re.findall(r"<(m\w+)", str(markdown(text)))
-    assert tags(r"$\frac{a_1}{\sqrt{b}}$") == ["math", "mrow", "mfrac", "mrow", "msub", "mi", "mn", "mrow", "msqrt", "mrow", "mi"]
+    assert tags(r"$\frac{a_1}{\sqrt{b}}$") == [
+        "math",
+        "mrow",
+        "mfrac",
+        "mrow",
+        "msub",
+        "mi",
+        "mn",
+        "mrow",
+        "msqrt",
+        "mrow",
+        "mi",
+    ]
     assert tags(r"\[\begin{aligned} a &= b \\[2pt] &= c \end{aligned}\]").count("mtr") == 2
     assert tags(r"\(|x| = \begin{cases} x & x > 0 \\ -x & \text{otherwise} \end{cases}\)").count("mtd") == 4
-    assert [re.findall('display="(.*?)"', markdown(text)) for text in (r"\(x\)", "$x$", r"\[x\]", "$$x$$")] == [["inline"]] * 2 + [
-        ["block"]
-    ] * 2
+    assert [re.findall('display="(.*?)"', markdown(text)) for text in (r"\(x\)", "$x$", r"\[x\]", "$$x$$")] == [
+        ["inline"]
+    ] * 2 + [["block"]] * 2
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,11 @@ def test_nothing_but_judging_is_behind_it(engine: Engine, admin: TestClient, por
     with elsewhere(f"http://127.0.0.2:{port}") as other:
         other.cookies.set(COOKIE, admin.cookies[COOKIE])  # even with the session of an administrator
         assert other.get("/").status_code == 401
-        for address in {page.address for page in PAGES} - {"/judge", "/mine", "/chat"} | {"/sign-in", "/account", "/api/v1/tasks"}:
+        for address in {page.address for page in PAGES} - {"/judge", "/mine", "/chat"} | {
+            "/sign-in",
+            "/account",
+            "/api/v1/tasks",
+        }:
             assert other.get(address).status_code == 404, address
         assert other.post("/admin/people", data={"name": "Eve"}).status_code == 404
         other.cookies.clear()
@@ -88,7 +92,9 @@ def test_nothing_but_judging_is_behind_it(engine: Engine, admin: TestClient, por
         kim = of_name(engine, "Kim")
         assert kim is not None and other.get("/").status_code == 200
         people.set_role(engine, kim.id, "admin", None)
-        assert other.get("/").status_code == 401 and people.invitation(engine, token) is None, "who read the link gets no more rights"
+        assert other.get("/").status_code == 401 and people.invitation(engine, token) is None, (
+            "who read the link gets no more rights"
+        )
 
 
 def test_the_switch_stays_as_it_was_and_says_what_is_missing(
@@ -96,7 +102,9 @@ def test_the_switch_stays_as_it_was_and_says_what_is_missing(
 ) -> None:
     monkeypatch.setattr(network, "own_addresses", list)
     page = admin.post("/admin/people/network", data={"on": "yes"})
-    assert page.status_code == 400 and "This computer is in no local network" in page.text.replace("this computer", "This computer")
+    assert page.status_code == 400 and "This computer is in no local network" in page.text.replace(
+        "this computer", "This computer"
+    )
     monkeypatch.setattr(network, "own_addresses", lambda: ["127.0.0.2"])
     admin.post("/admin/people/network", data={"on": "yes"})
     again = create_app(engine, port=free_port())

@@ -27,7 +27,9 @@ def task(done: int, name: str = "questions", items: int = 60) -> TaskProgress:
 def compared(state: Any = "", needed: int | None = None, new: int = 0, warning: str = "") -> Any:
     """A comparison in which people said this; nothing by default."""
     share = Estimate(0.5, 0.0, 1.0, 1, 1, 0.95, "")
-    return SimpleNamespace(new=new, warning=warning, verdict=SimpleNamespace(verdict=Verdict(state, share, needed)) if state else None)
+    return SimpleNamespace(
+        new=new, warning=warning, verdict=SimpleNamespace(verdict=Verdict(state, share, needed)) if state else None
+    )
 
 
 JUDGED = ProjectState([task(60)], 2, pages=PAGES)
@@ -77,5 +79,7 @@ def test_a_step_has_its_tick_when_it_is_behind_the_project() -> None:
         (replace(VOTED, compared=compared("better"), new=16, growth=0.25), "again", ("use", "results")),
     ],
 )
-def test_the_next_step_is_what_the_project_lacks(state: ProjectState, first: str | None, others: tuple[str, ...]) -> None:
+def test_the_next_step_is_what_the_project_lacks(
+    state: ProjectState, first: str | None, others: tuple[str, ...]
+) -> None:
     assert [step.name for step in next_steps(state)] == [*([first] if first else []), *others]

@@ -39,7 +39,9 @@ def test_a_name_that_exists_is_not_invited(engine: Engine, client: Callable[...,
     assert [of_name(engine, one).role for one in ("Kim", "admin")] == ["annotator", "admin"]  # type: ignore[union-attr]
 
 
-def test_a_button_makes_a_new_link_for_somebody_with_an_account(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_a_button_makes_a_new_link_for_somebody_with_an_account(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     """Who lost the password, or judged elsewhere: the judgements stay theirs."""
     kim, admin = client("annotator", "Kim"), client("admin")
     before = of_name(engine, "Kim")
@@ -87,13 +89,17 @@ def test_a_list_of_names_gives_each_a_link_of_their_own(engine: Engine, client: 
     names = "Ann, Bo\n\nChen Li\uff0cDee\r\nAnn"
     page = admin.post("/admin/people", data={"name": names, "role": "annotator", "days": "3", "task": str(task)}).text
     links = re.findall(r'value="http://testserver(/join/[^"]+)"', page)
-    assert len(set(links)) == 4 and not set(links) & set(re.findall(r"/join/[^\"]+", admin.get("/admin/people").text)), "shown once"
+    assert len(set(links)) == 4 and not set(links) & set(
+        re.findall(r"/join/[^\"]+", admin.get("/admin/people").text)
+    ), "shown once"
     for name, link in zip(("Ann", "Bo", "Chen Li", "Dee"), links, strict=True):
         assert f'value="{name}"' in client().get(link).text
         assert person_tasks.tasks_by_person(engine)[of_name(engine, name).id] == {task}  # type: ignore[union-attr]
 
 
-def test_where_one_name_is_taken_nobody_is_invited_and_the_list_stays(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_where_one_name_is_taken_nobody_is_invited_and_the_list_stays(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     client("annotator", "Kim")
     answer = client("admin").post("/admin/people", data={"name": "Ann\nKim", "role": "viewer"})
     assert answer.status_code == 400 and "somebody has this name already: Kim" in answer.text
@@ -112,7 +118,9 @@ def test_an_invitation_ends_and_a_new_link_works(engine: Engine, client: Callabl
     assert client().post(f"/join/{new}", data={"password": PASSWORD}).status_code == 200
 
 
-def test_roles_change_at_once_but_the_last_administrator_stays(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_roles_change_at_once_but_the_last_administrator_stays(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     admin, kim = client("admin"), client("annotator", "Kim")
     first, second = of_name(engine, "admin"), of_name(engine, "Kim")
     assert first and second and kim.get("/admin/people").status_code == 403
@@ -129,7 +137,9 @@ def test_the_tasks_of_a_person_are_chosen_and_none_is_all(engine: Engine, client
     one, two = add_task(engine, "easy ones", "pair"), add_task(engine, "hard ones", "pair")
     assert kim
     page = admin.post(f"/admin/people/{kim.id}", data={"role": "annotator", "task": [two]}).text
-    assert re.findall(r'value="(\d+)" checked', page) == [str(two)] and person_tasks.tasks_by_person(engine) == {kim.id: {two}}
+    assert re.findall(r'value="(\d+)" checked', page) == [str(two)] and person_tasks.tasks_by_person(engine) == {
+        kim.id: {two}
+    }
     assert "(hard ones)" in admin.get("/admin/people").text
     assert admin.post(f"/admin/people/{kim.id}", data={"role": "annotator", "task": [one, 99]}).status_code == 400
     assert person_tasks.tasks_by_person(engine) == {kim.id: {two}}
@@ -137,11 +147,16 @@ def test_the_tasks_of_a_person_are_chosen_and_none_is_all(engine: Engine, client
     assert person_tasks.tasks_by_person(engine) == {}
 
 
-def test_a_password_is_changed_by_who_knows_it_and_ends_the_other_sessions(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_a_password_is_changed_by_who_knows_it_and_ends_the_other_sessions(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     kim, elsewhere = client("annotator", "Kim"), client()
     elsewhere.post("/sign-in", data={"name": "Kim", "password": PASSWORD})
     change = lambda old, new: kim.post("/account/password", data={"old": old, "new": new})
-    assert change("a wrong password", "another long password").status_code == 400 and change(PASSWORD, "short").status_code == 400
+    assert (
+        change("a wrong password", "another long password").status_code == 400
+        and change(PASSWORD, "short").status_code == 400
+    )
     assert people.sign_in(engine, "Kim", PASSWORD)
     assert "Your password is changed" in change(PASSWORD, "another long password").text
     assert elsewhere.get("/account").url.path == "/sign-in" and kim.get("/account").url.path == "/account"
@@ -197,7 +212,9 @@ def test_who_opens_their_old_invitation_again_goes_on(engine: Engine, client: Ca
     """The link stays in their messages, and is the way back that they know."""
     token = people.invite(engine, "Ann", "annotator")
     browser = client()
-    assert "will be signed out" in client("admin").get(f"/join/{token}").text, "who tries the link first would use it up"
+    assert "will be signed out" in client("admin").get(f"/join/{token}").text, (
+        "who tries the link first would use it up"
+    )
     browser.post(f"/join/{token}", data={"name": "Ann", "password": PASSWORD})
     page = browser.get(f"/join/{token}").text
     assert "signed in as Ann" in page and 'href="/"' in page and "/sign-in" not in page

@@ -47,7 +47,11 @@ def test_links_are_copied_one_by_one_or_together(site: tuple[str, Engine], brows
 
 def test_a_crowd_worker_joins_judges_and_returns_by_keyboard(site: tuple[str, Engine], browser: Any) -> None:
     address, engine = site
-    add_items(engine, add_task(engine, "pairs", "pair"), [Item(f"question {n}", [("one", None), ("two", None)]) for n in range(3)])
+    add_items(
+        engine,
+        add_task(engine, "pairs", "pair"),
+        [Item(f"question {n}", [("one", None), ("two", None)]) for n in range(3)],
+    )
     token = links.open_link(engine, "crowd", None, places=1, wanted=2, code="https://platform.example/done?cc=C0DE")
     browser.delete_all_cookies()
     browser.get(f"{address}/join/{token}?PROLIFIC_PID=5f00aa")

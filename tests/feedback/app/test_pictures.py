@@ -41,7 +41,9 @@ def add(browser: TestClient, content: bytes) -> str:
 
 
 @pytest.mark.long
-def test_a_zip_of_pictures_is_judged_and_trains_an_image_model(client: Callable[..., TestClient], engine: Engine, runs: Path) -> None:
+def test_a_zip_of_pictures_is_judged_and_trains_an_image_model(
+    client: Callable[..., TestClient], engine: Engine, runs: Path
+) -> None:
     lead = client("admin")
     checked = add(lead, shapes(24))
     assert len(SHOWN.findall(checked)) > 2 and "Add 24 questions" in checked and "Correct this answer" not in checked
@@ -52,10 +54,13 @@ def test_a_zip_of_pictures_is_judged_and_trains_an_image_model(client: Callable[
         both = SHOWN.findall(page)
         answers = [judge.get(address) for address in both]
         assert len(both) == 2 and all(
-            one.headers["content-type"] == "image/webp" and "immutable" in one.headers["cache-control"] for one in answers
+            one.headers["content-type"] == "image/webp" and "immutable" in one.headers["cache-control"]
+            for one in answers
         )
         assert judge.post(action, data={**form, "choice": "a"}).status_code == 200
-    assert TestClient(create_app(engine, runs=runs)).get(both[0], follow_redirects=False).status_code == 303, "only for who takes part"
+    assert TestClient(create_app(engine, runs=runs)).get(both[0], follow_redirects=False).status_code == 303, (
+        "only for who takes part"
+    )
     with zipfile.ZipFile(io.BytesIO(lead.get("/admin/export.jsonl").content)) as downloaded:
         assert "feedback.jsonl" in downloaded.namelist() and len(downloaded.namelist()) == 1 + 2 * 24
     train = lead.get("/train").text
@@ -65,7 +70,8 @@ def test_a_zip_of_pictures_is_judged_and_trains_an_image_model(client: Callable[
 
 
 @pytest.mark.parametrize(
-    "text", ["pictures/../secret.webp", f"x/pictures/{'0' * 64}.webp", "![a](pictures/x.webp)", "![a](https://x.org/a.png)"]
+    "text",
+    ["pictures/../secret.webp", f"x/pictures/{'0' * 64}.webp", "![a](pictures/x.webp)", "![a](https://x.org/a.png)"],
 )
 def test_only_pictures_of_the_project_are_loaded(text: str) -> None:
     assert "<img" not in markdown(text) and "<img" in markdown(f"pictures/{'0' * 64}.webp")

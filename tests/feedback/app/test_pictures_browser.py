@@ -18,7 +18,9 @@ from tests.feedback.app.test_pictures import shapes
 from tests.feedback.test_pictures import png
 
 
-def test_pictures_are_uploaded_enlarged_and_judged_on_a_phone(site: tuple[str, Engine], browser: Any, tmp_path: Path) -> None:
+def test_pictures_are_uploaded_enlarged_and_judged_on_a_phone(
+    site: tuple[str, Engine], browser: Any, tmp_path: Path
+) -> None:
     address, engine = site
     make_admin(engine)
     (tmp_path / "shapes.zip").write_bytes(shapes(2))
@@ -47,7 +49,11 @@ def test_frames_are_drawn_with_a_finger_and_with_keys(site: tuple[str, Engine], 
     name = f"{'a' * 64}.webp"
     (tmp_path / name).write_bytes(pictures.as_webp(png("red", (600, 300))))
     pictures.store(engine, tmp_path)
-    add_items(engine, add_task(engine, "faults", "spans"), [Item(f"sheet {n}", [(f"pictures/{name}", None)]) for n in range(2)])
+    add_items(
+        engine,
+        add_task(engine, "faults", "spans"),
+        [Item(f"sheet {n}", [(f"pictures/{name}", None)]) for n in range(2)],
+    )
     browser.get(f"{address}/judge")
     picture = browser.find_element("css selector", ".framed img")
     wait(lambda: picture.get_property("naturalWidth") == 600)

@@ -68,9 +68,16 @@ def test_the_lead_begins_a_second_project_and_signs_in_once(site: Projects, home
     assert ada.post("/projects", data={"title": "Kaffee & Co"}).url.path == "/projects/kaffee-co/begin"
     page = ada.get("/projects").text
     assert shown(page) == {"feedback": "/", "Kaffee &amp; Co": "/projects/kaffee-co/"}
-    assert ada.post("/projects/kaffee-co/project/title", data={"title": "Tee"}).url.path == "/projects/kaffee-co/projects"
-    assert '<a class="which" href="/projects/kaffee-co/projects" title="All projects">Tee</a>' in ada.get("/projects/kaffee-co/begin").text
-    assert (tmp_path / "kaffee-co/feedback.sqlite").exists() and site.app("kaffee-co").state.runs == tmp_path / "kaffee-co/runs"
+    assert (
+        ada.post("/projects/kaffee-co/project/title", data={"title": "Tee"}).url.path == "/projects/kaffee-co/projects"
+    )
+    assert (
+        '<a class="which" href="/projects/kaffee-co/projects" title="All projects">Tee</a>'
+        in ada.get("/projects/kaffee-co/begin").text
+    )
+    assert (tmp_path / "kaffee-co/feedback.sqlite").exists() and site.app(
+        "kaffee-co"
+    ).state.runs == tmp_path / "kaffee-co/runs"
 
     again = browser_of(create_apps(home, port=free_port()))  # the app was started again, and the browser is another one
     assert again.get("/projects").url.path == "/sign-in"
@@ -78,7 +85,9 @@ def test_the_lead_begins_a_second_project_and_signs_in_once(site: Projects, home
     assert list(shown(again.get("/projects").text)) == ["feedback", "Tee"]
     assert again.get("/projects/kaffee-co/begin").status_code == 200, "one password opens both"
     again.post("/account/password", data={"old": PASSWORD, "new": PASSWORD[::-1]})
-    assert ada.get("/projects/kaffee-co/begin").url.path == "/projects/kaffee-co/sign-in", "the new password is that of all her projects"
+    assert ada.get("/projects/kaffee-co/begin").url.path == "/projects/kaffee-co/sign-in", (
+        "the new password is that of all her projects"
+    )
     answer = ada.post("/projects/kaffee-co/sign-in", data={"name": "Ada", "password": PASSWORD[::-1], "to": "/begin"})
     assert answer.url.path == "/projects/kaffee-co/begin"
 
@@ -88,11 +97,15 @@ def test_annotators_see_only_the_project_to_which_they_were_invited(site: Projec
     tea = site.app("tee").state.engine
     add_pairs(tea, 2)
     kim = browser_of(site)
-    page = kim.post(f"/projects/tee/join/{people.invite(tea, 'Kim', 'annotator')}", data={"name": "Kim", "password": PASSWORD})
+    page = kim.post(
+        f"/projects/tee/join/{people.invite(tea, 'Kim', 'annotator')}", data={"name": "Kim", "password": PASSWORD}
+    )
     form, hidden = question(page.text)
     assert "1 judged" in kim.post(form, data={**hidden, "choice": "a"}).text
     assert kim.get("/projects/tee/projects").status_code == 403 and "feedback" not in page.text
-    assert kim.get("/").url.path == "/sign-in" and kim.get("/projects/feedback/").url.path == "/projects/feedback/sign-in"
+    assert (
+        kim.get("/").url.path == "/sign-in" and kim.get("/projects/feedback/").url.path == "/projects/feedback/sign-in"
+    )
     assert kim.get("/projects/nothing/").status_code == 404
 
 
@@ -113,12 +126,17 @@ def test_a_project_of_the_terminal_asks_for_its_own_password(site: Projects, hom
     server = create_apps(home, runs=tmp_path / "runs")
     there = browser_of(server)
     there.post("/sign-in", data={"name": "Ada", "password": PASSWORD})
-    assert list(shown(there.get("/projects").text)) == ["feedback"] and there.get("/projects/old/sign-in").status_code == 404
+    assert (
+        list(shown(there.get("/projects").text)) == ["feedback"]
+        and there.get("/projects/old/sign-in").status_code == 404
+    )
     there.post("/projects", data={"title": "made here"})
     assert list(shown(there.get("/projects").text)) == ["feedback", "made here"]
 
 
-def test_people_in_the_network_reach_the_projects_that_let_them_in(site: Projects, home: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_people_in_the_network_reach_the_projects_that_let_them_in(
+    site: Projects, home: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(network, "own_addresses", lambda: ["127.0.0.2"])
     ada = TestClient(site, base_url="http://127.0.0.1", headers={"Origin": "http://127.0.0.1"})
     ada.post(f"/join/{people.invite_first(home)}", data={"name": "Ada", "password": PASSWORD})
@@ -156,7 +174,9 @@ def test_only_addresses_get_the_beginning_not_what_people_wrote() -> None:
         asyncio.run(answer_below("/projects/té", app, scope, None, send))  # type: ignore[arg-type]
     assert seen["path"] == "/" and seen["headers"] == [(b"referer", b"http://here/judge?n=1")]
     page = sent[1]["body"].decode()
-    assert page == text.replace(' href="/x"', ' href="/projects/t%C3%A9/x"').replace('at="/"', 'at="/projects/t%C3%A9/"')
+    assert page == text.replace(' href="/x"', ' href="/projects/t%C3%A9/x"').replace(
+        'at="/"', 'at="/projects/t%C3%A9/"'
+    )
     assert dict(sent[0]["headers"])[b"content-length"] == str(len(page)).encode()
     assert dict(sent[2]["headers"])[b"location"] == b"/projects/t%C3%A9/x"
 
@@ -180,13 +200,18 @@ def test_a_second_project_is_judged_in_the_browser(site: Projects, home: Engine,
     assert json.loads(browser.execute_script("return JSON.stringify(localStorage)")) == {}
 
 
-def test_a_project_is_deleted_by_who_types_its_name_and_can_be_put_back(site: Projects, home: Engine, tmp_path: Path) -> None:
+def test_a_project_is_deleted_by_who_types_its_name_and_can_be_put_back(
+    site: Projects, home: Engine, tmp_path: Path
+) -> None:
     ada = lead(site, home)
     ada.post("/projects", data={"title": "Kaffee & Co"})
     coffee = site.app("kaffee-co").state
     add_pairs(coffee.engine, 2)
     kim = browser_of(site)
-    kim.post(f"/projects/kaffee-co/join/{people.invite(coffee.engine, 'Kim', 'annotator')}", data={"name": "Kim", "password": PASSWORD})
+    kim.post(
+        f"/projects/kaffee-co/join/{people.invite(coffee.engine, 'Kim', 'annotator')}",
+        data={"name": "Kim", "password": PASSWORD},
+    )
     typed, address = {"title": "Kaffee & Co"}, "/projects/kaffee-co/project/delete"
     assert kim.post(address, data=typed).status_code == 403
     assert "Write: Kaffee &amp; Co" in ada.post(address, data={"title": "feedback"}).text

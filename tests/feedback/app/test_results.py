@@ -50,7 +50,9 @@ def test_results_of_the_project_and_of_each_task(engine: Engine, client: Callabl
     page = admin.get("/admin?task=2").text
     assert "ours" in page and "no name" not in page and "Which models" not in page
     table = viewer.get("/admin/votes.csv?task=1")
-    assert table.headers["content-disposition"] == 'attachment; filename="votes.csv"' and len(table.text.splitlines()) == 4
+    assert (
+        table.headers["content-disposition"] == 'attachment; filename="votes.csv"' and len(table.text.splitlines()) == 4
+    )
 
 
 @pytest.mark.long
@@ -116,7 +118,14 @@ def test_votes_come_as_an_excel_file_without_formulas(engine: Engine, client: Ca
         ("pair", ["one", "two"], {"choice": "tie"}, "Equally good", "choice", "tie"),
         ("rank", ["one", "two"], {"rank_0": "1", "rank_1": "1"}, "A: 1, B: 1", "rank_b", "1"),
         ("rate", ["one"], {"helpful": "4", "honest": "5", "harmless": "5"}, "helpful 4, honest 5", "helpful_a", "4"),
-        ("steps", ["1 + 1 = 2\nso 3"], {"step_0": "1", "step_1": "-1"}, "1: Right, 2: Wrong", "steps", "right: 1 + 1 = 2\nwrong: so 3"),
+        (
+            "steps",
+            ["1 + 1 = 2\nso 3"],
+            {"step_0": "1", "step_1": "-1"},
+            "1: Right, 2: Wrong",
+            "steps",
+            "right: 1 + 1 = 2\nwrong: so 3",
+        ),
         ("spans", ["It is so"], {"passages_wrong": "is"}, "wrong: “is”", "marked", "wrong: is"),
         ("write", [], {"text": "my answer"}, "my answer", "text", "my answer"),
         ("edit", ["An anser"], {"text": "An answer"}, "An answer", "text", "An answer"),
@@ -143,7 +152,9 @@ def test_every_kind_of_judgement_can_be_read(
     assert row[column] == value and admin.get("/admin").status_code == 200
 
 
-def test_models_have_the_names_that_people_gave_them(engine: Engine, client: Callable[..., TestClient], runs: Path) -> None:
+def test_models_have_the_names_that_people_gave_them(
+    engine: Engine, client: Callable[..., TestClient], runs: Path
+) -> None:
     """Not those of their folders: a run of the terminal has its method and day where its folder says no more."""
     make_run(runs / "dpo-3", steps=1)
     finished_job(runs / "model-1", "Kind & short", [["train"]], {})
@@ -158,7 +169,16 @@ def test_models_have_the_names_that_people_gave_them(engine: Engine, client: Cal
     assert re.search(r"DPO 3, \d+ [A-Z][a-z]+<", found) and "Kind &amp; short" in found
     shown = [
         admin.get(page).text
-        for page in ("/admin", "/summary", "/summary/chart.csv", "/items/1", "/project", "/items", "/runs", "/admin/log")
+        for page in (
+            "/admin",
+            "/summary",
+            "/summary/chart.csv",
+            "/items/1",
+            "/project",
+            "/items",
+            "/runs",
+            "/admin/log",
+        )
     ]
     folders = [line for text in shown for line in re.findall(r"(?:[>(\s,](?:runs/)?(?:dpo-3|model-1)\b.*)", text)]
     assert not folders

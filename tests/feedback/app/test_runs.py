@@ -45,9 +45,17 @@ def test_runs_are_listed_shown_and_compared(client: Callable[..., TestClient], r
     page = admin.get("/runs").text
     assert "family/two" in page and ">crashed<" in page, "a run whose process is gone is not shown as running"
     one = admin.get("/runs/view", params={"run": "one"})
-    assert one.status_code == 200 and "<polyline" in one.text and "Save and stop" not in one.text and "data-active" not in one.text
+    assert (
+        one.status_code == 200
+        and "<polyline" in one.text
+        and "Save and stop" not in one.text
+        and "data-active" not in one.text
+    )
     report = admin.get("/runs/report", params={"run": "one"})
-    assert "script-src" in report.headers["content-security-policy"] and "default-src 'none'" in report.headers["content-security-policy"]
+    assert (
+        "script-src" in report.headers["content-security-policy"]
+        and "default-src 'none'" in report.headers["content-security-policy"]
+    )
     both = admin.get("/runs/view", params={"run": ["one", "family/two"]}).text
     assert "They differ in 1 of" in both
     for outside in ("../secret", "/etc", "nothing"):
@@ -56,9 +64,15 @@ def test_runs_are_listed_shown_and_compared(client: Callable[..., TestClient], r
     assert client("annotator").get("/runs").status_code == 403
 
 
-def test_a_teacher_that_gains_nothing_from_what_it_reads_is_said_at_the_top(client: Callable[..., TestClient], runs: Path) -> None:
+def test_a_teacher_that_gains_nothing_from_what_it_reads_is_said_at_the_top(
+    client: Callable[..., TestClient], runs: Path
+) -> None:
     make_run(runs / "one", steps=2)
-    said, metrics, admin = "does not clearly move it towards the better answers", runs / "one/metrics.jsonl", client("admin")
+    said, metrics, admin = (
+        "does not clearly move it towards the better answers",
+        runs / "one/metrics.jsonl",
+        client("admin"),
+    )
     for low, warned in ((0.5, False), (-3.0, True)):
         gain = {"hint_gain": 2.0, "hint_gain_low": low, "hint_gain_high": 7.0, "hint_gain_pairs": 24.0}
         metrics.write_text(json.dumps({"step": 1, "kind": "train", "loss": 1.0, "seconds": 1.0, **gain}) + "\n")
@@ -68,12 +82,19 @@ def test_a_teacher_that_gains_nothing_from_what_it_reads_is_said_at_the_top(clie
 
 def test_a_run_of_a_terminal_is_live_and_can_be_stopped(client: Callable[..., TestClient], runs: Path) -> None:
     runs.mkdir(parents=True, exist_ok=True)
-    with subprocess.Popen([sys.executable, "-c", HOLDS, str(runs / "now")], stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        [sys.executable, "-c", HOLDS, str(runs / "now")], stdout=subprocess.PIPE, text=True
+    ) as process:
         assert process.stdout is not None and process.stdout.readline() == "held\n"
         make_run(runs / "now", steps=2, status="running", pid=process.pid)
         admin = client("admin")
         live = admin.get("/runs/view", params={"run": "now"}).text
-        assert "data-active" in live and 'http-equiv="refresh"' in live and "Save and stop" in live and "Delete" not in live
+        assert (
+            "data-active" in live
+            and 'http-equiv="refresh"' in live
+            and "Save and stop" in live
+            and "Delete" not in live
+        )
         assert "Save and stop" not in client("viewer").get("/runs/view", params={"run": "now"}).text
         assert client("viewer", "other").post("/runs/stop", data={"run": "now"}).status_code == 403
         assert admin.post("/runs/delete", data={"run": "now"}).status_code == 400 and (runs / "now").exists()

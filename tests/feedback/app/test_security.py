@@ -20,14 +20,24 @@ from preftune.feedback.schema import assignments, judgements
 from tests.feedback.app.test_app import PASSWORD, SECRET_MODELS, add_pairs, client, engine, fields, runs
 
 __all__ = ["client", "engine", "runs"]
-OPEN = {"/sign-in", "/sign-out", "/join/{token}", "/shared/{token}", "/shared/{token}/chart.csv", "/team/{token}", "/team/{token}/words"}
+OPEN = {
+    "/sign-in",
+    "/sign-out",
+    "/join/{token}",
+    "/shared/{token}",
+    "/shared/{token}/chart.csv",
+    "/team/{token}",
+    "/team/{token}/words",
+}
 """What people reach who are not signed in."""
 RESPONSES = {"pair": 2, "rank": 3, "rate": 2, "steps": 1, "spans": 1, "write": 0, "edit": 1}
 
 
 def endpoints(app: Any) -> list[tuple[str, str]]:
     """Method and path of everything that the app answers, with 1 for each number."""
-    routes = [route for part in app.routes for route in getattr(getattr(part, "original_router", None), "routes", [part])]
+    routes = [
+        route for part in app.routes for route in getattr(getattr(part, "original_router", None), "routes", [part])
+    ]
     return [(method, route.path) for route in routes if isinstance(route, APIRoute) for method in sorted(route.methods)]
 
 
@@ -41,7 +51,9 @@ def test_every_endpoint_asks_who_is_there(client: Callable[..., TestClient]) -> 
             assert stranger.request(method, re.sub(r"{\w+}", "1", path)).status_code == 401, (method, path)
             continue
         answer = stranger.request(method, re.sub(r"{\w+}", "1", path), follow_redirects=False)
-        assert (answer.headers.get("location", "").partition("?")[0] == "/sign-in") == (path not in OPEN or path == "/sign-out"), (
+        assert (answer.headers.get("location", "").partition("?")[0] == "/sign-in") == (
+            path not in OPEN or path == "/sign-out"
+        ), (
             method,
             path,
         )
@@ -57,7 +69,9 @@ def test_annotators_and_viewers_reach_nothing_of_the_administrators(client: Call
             assert viewer.request(method, address).status_code == 403, (method, path)
 
 
-def test_a_session_is_new_after_signing_in_and_its_cookie_is_for_this_site_alone(client: Callable[..., TestClient], engine: Engine) -> None:
+def test_a_session_is_new_after_signing_in_and_its_cookie_is_for_this_site_alone(
+    client: Callable[..., TestClient], engine: Engine
+) -> None:
     client("annotator", "Kim")
     browser = client()
     browser.cookies.set(COOKIE, "chosen-by-somebody-else")
@@ -65,7 +79,9 @@ def test_a_session_is_new_after_signing_in_and_its_cookie_is_for_this_site_alone
     cookie = answer.headers["set-cookie"]
     assert "chosen-by" not in cookie and "HttpOnly" in cookie and "SameSite=lax" in cookie and "Secure" not in cookie
     assert people.signed_in(engine, "chosen-by-somebody-else") is None
-    safe = TestClient(create_app(engine, secure=True), base_url="https://testserver", headers={"Origin": "https://testserver"})
+    safe = TestClient(
+        create_app(engine, secure=True), base_url="https://testserver", headers={"Origin": "https://testserver"}
+    )
     answer = safe.post("/sign-in", data={"name": "Kim", "password": PASSWORD}, follow_redirects=False)
     assert "Secure" in answer.headers["set-cookie"]
 
@@ -118,7 +134,9 @@ def test_odd_answers_are_refused_politely(engine: Engine, client: Callable[..., 
         ("GET", "/runs/view?run=../secret"),
     ],
 )
-def test_wrong_addresses_show_a_page_that_leads_back(client: Callable[..., TestClient], method: str, address: str) -> None:
+def test_wrong_addresses_show_a_page_that_leads_back(
+    client: Callable[..., TestClient], method: str, address: str
+) -> None:
     browser = client("admin")
     browser.post("/language", data={"language": "zh"})
     answer = browser.request(method, address)
@@ -127,13 +145,17 @@ def test_wrong_addresses_show_a_page_that_leads_back(client: Callable[..., TestC
 
 
 @pytest.mark.parametrize("kind", RESPONSES)
-def test_no_kind_of_task_names_a_model_before_the_vote(engine: Engine, client: Callable[..., TestClient], kind: str) -> None:
+def test_no_kind_of_task_names_a_model_before_the_vote(
+    engine: Engine, client: Callable[..., TestClient], kind: str
+) -> None:
     texts = [(f"answer {n}", SECRET_MODELS[n % 2]) for n in range(RESPONSES[kind])]
     add_items(engine, add_task(engine, kind, kind), [Item("question", texts, {"model": SECRET_MODELS[0]})])
     browser = client("annotator")
     for address in ("/", "/mine", "/mine/1"):
         answer = browser.get(address)
-        assert answer.status_code == 200 and not any(name in answer.text + str(answer.headers) for name in SECRET_MODELS), address
+        assert answer.status_code == 200 and not any(
+            name in answer.text + str(answer.headers) for name in SECRET_MODELS
+        ), address
 
 
 def test_each_side_is_chosen_as_often_over_2000_assignments(engine: Engine) -> None:

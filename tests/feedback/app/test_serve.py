@@ -38,7 +38,11 @@ def test_an_answer_comes_whole_or_in_pieces_and_ends_before_a_stop_text(api: Tes
         lines = api.post("/v1/chat/completions", json={**HELLO, "stream": True, **settings}).text.split("\n\n")
         assert lines[-2:] == ["data: [DONE]", ""]
         deltas = [json.loads(line.removeprefix("data: "))["choices"][0]["delta"] for line in lines[:-2]]
-        assert "".join(delta.get("content", "") for delta in deltas) == expected == ask(api, **settings)["choices"][0]["message"]["content"]
+        assert (
+            "".join(delta.get("content", "") for delta in deltas)
+            == expected
+            == ask(api, **settings)["choices"][0]["message"]["content"]
+        )
 
 
 @pytest.mark.long
@@ -56,18 +60,30 @@ def test_a_text_is_continued_without_the_chat_template_and_tokens_are_counted(ap
     turns = tokenizer.apply_chat_template(HELLO["messages"], add_generation_prompt=True, return_dict=False)
     assert (chat["usage"]["prompt_tokens"], chat["usage"]["completion_tokens"]) == (len(turns), 12)
     for path, body, whole in (("completions", asked, text), ("chat/completions", HELLO, chat)):
-        lines = api.post(f"/v1/{path}", json={**body, "stream": True, "stream_options": {"include_usage": True}}).text.split("\n\n")
+        lines = api.post(
+            f"/v1/{path}", json={**body, "stream": True, "stream_options": {"include_usage": True}}
+        ).text.split("\n\n")
         *pieces, last = [json.loads(line.removeprefix("data: ")) for line in lines[:-2]]
-        assert last["choices"] == [] and last["usage"] == whole["usage"] and {piece["usage"] for piece in pieces} == {None}
-        said = "".join(c.get("text") or c.get("delta", {}).get("content", "") for piece in pieces for c in piece["choices"])
+        assert (
+            last["choices"] == [] and last["usage"] == whole["usage"] and {piece["usage"] for piece in pieces} == {None}
+        )
+        said = "".join(
+            c.get("text") or c.get("delta", {}).get("content", "") for piece in pieces for c in piece["choices"]
+        )
         assert said == (whole["choices"][0].get("text") or whole["choices"][0]["message"]["content"])
 
 
 def test_requests_as_clients_write_them_are_understood(api: TestClient) -> None:
     assert api.get("/v1/models/tiny").json()["id"] == "tiny"
-    assert ask(api, n=None, stream=None, stop=None, seed=None, tools=[]) | {"id": "", "created": 0} == ask(api) | {"id": "", "created": 0}
+    assert ask(api, n=None, stream=None, stop=None, seed=None, tools=[]) | {"id": "", "created": 0} == ask(api) | {
+        "id": "",
+        "created": 0,
+    }
     asked = {"model": "tiny", "prompt": "Hello", "temperature": 0, "max_tokens": 9}
-    one, listed = (api.post("/v1/completions", json={**asked, "prompt": prompt}).json()["choices"] for prompt in ("Hello", ["Hello"]))
+    one, listed = (
+        api.post("/v1/completions", json={**asked, "prompt": prompt}).json()["choices"]
+        for prompt in ("Hello", ["Hello"])
+    )
     assert one == listed
 
 
@@ -95,14 +111,19 @@ def test_with_facts_it_says_what_they_say_and_names_the_document(tmp_path: Path)
     api = TestClient(create_api(served, facts=Facts(tmp_path)), base_url="http://127.0.0.1")  # type: ignore[arg-type]
     asked = {"messages": [{"role": "user", "content": "Can I return boots?"}]}
     told = [ask(api, **asked, model=name) for name in served]
-    assert [one["choices"][0]["message"]["content"] for one in told] == ["Yes, within 30 days.", "You can return boots within 30 days."]
+    assert [one["choices"][0]["message"]["content"] for one in told] == [
+        "Yes, within 30 days.",
+        "You can return boots within 30 days.",
+    ]
     assert {*told[0]["sources"]} == {"shop.md"}
     streamed = api.post("/v1/chat/completions", json={**HELLO, **asked, "model": "other", "stream": True}).text
     assert "for ever" not in streamed and "You can return boots" in streamed
 
 
 def events(response: httpx.Response) -> list[dict]:
-    return [json.loads(line.removeprefix("data: ")) for line in response.text.split("\n\n") if line.startswith("data: {")]
+    return [
+        json.loads(line.removeprefix("data: ")) for line in response.text.split("\n\n") if line.startswith("data: {")
+    ]
 
 
 WEATHER = {
@@ -116,9 +137,14 @@ def test_calls_of_tools_come_back_as_openai_has_them() -> None:
     model = Scripted(f"I look. {call}{call}", "No need, 1 < 2.")
     api = TestClient(create_api({"tiny": model}), base_url="http://127.0.0.1")  # type: ignore[dict-item]
     called, plain = ask(api, n=2, tools=[WEATHER])["choices"]
-    assert [call["function"] for call in called["message"]["tool_calls"]] == [{"name": "weather", "arguments": '{"city": "Łódź"}'}] * 2
+    assert [call["function"] for call in called["message"]["tool_calls"]] == [
+        {"name": "weather", "arguments": '{"city": "Łódź"}'}
+    ] * 2
     assert (called["message"]["content"], called["finish_reason"]) == ("I look.", "tool_calls")
-    assert (plain["message"]["content"], plain["finish_reason"]) == ("No need, 1 < 2.", "stop") and "tool_calls" not in plain["message"]
+    assert (plain["message"]["content"], plain["finish_reason"]) == (
+        "No need, 1 < 2.",
+        "stop",
+    ) and "tool_calls" not in plain["message"]
     body = {**HELLO, "n": 2, "tools": [WEATHER], "stream": True, "parallel_tool_calls": False}
     choices = [choice for event in events(api.post("/v1/chat/completions", json=body)) for choice in event["choices"]]
     text = ["".join(c["delta"].get("content", "") for c in choices if c["index"] == index) for index in (0, 1)]
@@ -143,7 +169,11 @@ def test_a_conversation_with_calls_reaches_the_model_as_templates_write_it() -> 
     assert asked["prompt"] == [
         {"role": "system", "content": "Be brief."},
         {"role": "user", "content": "How is Oslo?"},
-        {"role": "assistant", "content": "", "tool_calls": [{**call, "function": {"name": "weather", "arguments": {"city": "Oslo"}}}]},
+        {
+            "role": "assistant",
+            "content": "",
+            "tool_calls": [{**call, "function": {"name": "weather", "arguments": {"city": "Oslo"}}}],
+        },
         {"role": "tool", "content": "18 degrees", "name": "weather", "tool_call_id": "call12345"},
     ]
     assert asked["tools"] == ()
@@ -180,7 +210,11 @@ def test_settings_that_ask_for_nothing_change_nothing() -> None:
     assert "choices" in ask(api, **idle)
     seeds = [asked.pop("seed") for asked in model.asked]
     assert model.asked[0] == model.asked[1] and seeds[0] != seeds[1]
-    text = {"model": "tiny", "prompt": "Hello", "logprobs": 0}  # here 0 asks for the log-probability of the chosen token
+    text = {
+        "model": "tiny",
+        "prompt": "Hello",
+        "logprobs": 0,
+    }  # here 0 asks for the log-probability of the chosen token
     assert api.post("/v1/completions", json=text).json()["error"]["param"] == "logprobs"
 
 
@@ -188,7 +222,9 @@ def test_several_choices_are_different_draws_and_each_can_be_repeated(api: TestC
     three, two = (ask(api, temperature=1, seed=3, n=n) for n in (3, 2))
     texts = [choice["message"]["content"] for choice in three["choices"]]
     assert len(set(texts)) == 3 and [choice["message"]["content"] for choice in two["choices"]] == texts[:2]
-    assert three["usage"]["completion_tokens"] == 36 and three["usage"]["prompt_tokens"] == two["usage"]["prompt_tokens"]
+    assert (
+        three["usage"]["completion_tokens"] == 36 and three["usage"]["prompt_tokens"] == two["usage"]["prompt_tokens"]
+    )
 
 
 def test_without_a_limit_an_answer_may_fill_the_context(api: TestClient) -> None:
@@ -208,11 +244,16 @@ def test_mistakes_are_errors_as_clients_expect_them(api: TestClient) -> None:
     assert ask(api, temperature=-1)["error"]["message"].startswith("temperature: ")
     image = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "data:"}}]}]
     assert "reads text alone" in ask(api, messages=image)["error"]["message"]
-    assert ask(api, messages=[{"role": "nobody", "content": "Hi"}])["error"]["message"] == "messages: a turn has an unknown role: 'nobody'"
+    assert (
+        ask(api, messages=[{"role": "nobody", "content": "Hi"}])["error"]["message"]
+        == "messages: a turn has an unknown role: 'nobody'"
+    )
     assert api.get("/v1/models", headers={"host": "example.org"}).status_code == 400
 
 
-def test_the_command_says_where_it_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_says_where_it_answers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     from preftune.cli.main import run
 
     served = []
@@ -220,4 +261,8 @@ def test_the_command_says_where_it_answers(tmp_path: Path, monkeypatch: pytest.M
     tiny.save(tmp_path / "mine" / "final")
     assert run(["serve", str(tmp_path / "mine"), "--port", "18471"]) == 0
     out = capsys.readouterr().out
-    assert served == ["127.0.0.1"] and "Models: mine" in out and f"vllm serve {tmp_path}/mine/final --served-model-name mine" in out
+    assert (
+        served == ["127.0.0.1"]
+        and "Models: mine" in out
+        and f"vllm serve {tmp_path}/mine/final --served-model-name mine" in out
+    )

@@ -28,7 +28,9 @@ def other(tmp_path_factory: pytest.TempPathFactory) -> LocalModel:
 
 
 @pytest.mark.long
-def test_two_models_answer_in_one_process(model: LocalModel, other: LocalModel, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_models_answer_in_one_process(
+    model: LocalModel, other: LocalModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("preftune.feedback.app.speakers.LONGEST", 12)
     first, process = reply(model, HELLO, 0.0), LocalModel.start()
     other.wake()  # loads it, and disturbs nobody
@@ -52,8 +54,12 @@ def test_who_leaves_during_an_answer_blocks_nobody(model: LocalModel, monkeypatc
 
 
 @pytest.mark.long
-def test_a_killed_process_is_an_error_once_and_then_there_is_a_new_one(model: LocalModel, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("preftune.feedback.app.speakers.LONGEST", 10_000)  # it has more to say, however late it is killed
+def test_a_killed_process_is_an_error_once_and_then_there_is_a_new_one(
+    model: LocalModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "preftune.feedback.app.speakers.LONGEST", 10_000
+    )  # it has more to say, however late it is killed
     replies = model.replies(HELLO, 0.0)
     while isinstance(next(replies), Waiting):
         continue

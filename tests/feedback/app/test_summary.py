@@ -25,9 +25,17 @@ def test_a_comparison_on_one_page_for_who_has_no_account(client: Client, engine:
     assert "It cannot be told yet." in page and page.count('<section class="asked">') == 5
     assert ">75%</tspan>" in page and ">25%</tspan>" in page
     chosen = re.findall(r"<h3>question (\d+)\?</h3>", page)
-    assert sorted(int(n) < 15 for n in chosen) == [False, True, True, True, True], "as many of both kinds as people found"
+    assert sorted(int(n) < 15 for n in chosen) == [False, True, True, True, True], (
+        "as many of both kinds as people found"
+    )
     table = admin.get("/summary/chart.csv?run=mine").content.decode("utf-8-sig").splitlines()
-    assert table == ["said,count,share", "new answer better,15,0.75", "equally good,0,0.0", "both bad,0,0.0", "old answer better,5,0.25"]
+    assert table == [
+        "said,count,share",
+        "new answer better,15,0.75",
+        "equally good,0,0.0",
+        "both bad,0,0.0",
+        "old answer better,5,0.25",
+    ]
     page = admin.post("/summary/share", data={"run": "mine", "days": 7}).text
     (link,) = re.findall(r'value="http://testserver(/shared/[^"]+)"', page)
     boss = client()
@@ -54,7 +62,9 @@ def test_what_never_met_is_ranked_apart_and_bad_answers_are_shown(client: Client
     """A column of a table, called after a colleague, and two models."""
     texts = [(f"good {n}", "Reply from Jonas") for n in range(30)]
     add_items(
-        engine, add_task(engine, "table", "pair"), [Item(f"ask {n}", [one, (f"late {n}", "Template")]) for n, one in enumerate(texts)]
+        engine,
+        add_task(engine, "table", "pair"),
+        [Item(f"ask {n}", [one, (f"late {n}", "Template")]) for n, one in enumerate(texts)],
     )
     made(runs, lambda n: f"new answer {n}", 20)
     admin = client("admin")
@@ -86,7 +96,9 @@ def test_one_click_leads_from_a_share_to_its_questions(client: Client, engine: E
     page = admin.get("/admin").text
     found = {}
     for better, worse in re.findall(r'href="/items\?better=(\w+)&amp;worse=(\w+)"', page):
-        found[better] = sorted(re.findall(r"<span>question (\d)\?</span>", admin.get(f"/items?better={better}&worse={worse}").text))
+        found[better] = sorted(
+            re.findall(r"<span>question (\d)\?</span>", admin.get(f"/items?better={better}&worse={worse}").text)
+        )
     assert found == {"mine": list("012345"), "smollm2": list("67")}
 
 

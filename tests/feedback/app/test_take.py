@@ -43,8 +43,13 @@ def test_the_zip_file_holds_the_whole_model(client: Callable[..., TestClient], r
         assert archive.testzip() is None
         archive.extractall(tmp_path / "elsewhere")
     unpacked = tmp_path / "elsewhere" / "family-mine"
-    assert {file.name: file.read_bytes() for file in unpacked.iterdir()} == {f.name: f.read_bytes() for f in run.iterdir() if f.is_file()}
-    same = zip(AutoModelForCausalLM.from_pretrained(unpacked).parameters(), AutoModelForCausalLM.from_pretrained(run).parameters())
+    assert {file.name: file.read_bytes() for file in unpacked.iterdir()} == {
+        f.name: f.read_bytes() for f in run.iterdir() if f.is_file()
+    }
+    same = zip(
+        AutoModelForCausalLM.from_pretrained(unpacked).parameters(),
+        AutoModelForCausalLM.from_pretrained(run).parameters(),
+    )
     assert all(bool((one == other).all()) for one, other in same)
 
 
@@ -80,7 +85,9 @@ def test_a_gguf_file_is_made_in_the_background_and_deleted_with_the_run(
     assert not list(runs.rglob("*.gguf"))
 
 
-def test_the_code_for_transformers_runs(run: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_code_for_transformers_runs(
+    run: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     code = next(way for way in ways("./final", "final") if way.name == "Transformers").commands
     monkeypatch.chdir(run.parent)
     exec(code.replace("256", "3"), {})

@@ -47,14 +47,25 @@ def quick_estimates(monkeypatch: pytest.MonkeyPatch) -> None:
 def judged(engine: Engine, count: int = 20) -> int:
     """Pairs of answers that an annotator has compared; returns the annotator."""
     task = add_task(engine, "Which is better?", "pair")
-    add_items(engine, task, [Item(f"question {n}", [(f"good answer {n}", None), (f"bad answer {n}", None)]) for n in range(count)])
+    add_items(
+        engine,
+        task,
+        [Item(f"question {n}", [(f"good answer {n}", None), (f"bad answer {n}", None)]) for n in range(count)],
+    )
     person = people.accept(engine, people.invite(engine, "Bo", "annotator"), "Bo", PASSWORD)
     who = people.signed_in(engine, person)
     assert who is not None
     for n in range(count):
         item = next_work(engine, who.id, b"secret", task)
         assert item is not None
-        judge(engine, who.id, item.assignment, {"choice": "a" if item.texts[0].startswith("good") else "b"}, f"key {n}", 5.0)
+        judge(
+            engine,
+            who.id,
+            item.assignment,
+            {"choice": "a" if item.texts[0].startswith("good") else "b"},
+            f"key {n}",
+            5.0,
+        )
     return who.id
 
 
@@ -62,10 +73,16 @@ def test_a_training_is_tested_about_six_times() -> None:
     """Of 40 records 32 are learned: 8 steps in each of 4 epochs."""
     records = [Example(f"q{n}", (Response("a"), Response("b")), comparisons=(Comparison(0, 1),)) for n in range(40)]
     (found,) = suggestions(records)
-    assert (found.settings["prompts_per_step"], found.settings["epochs"], found.settings["eval_every"]) == ("4", "4", "5")
+    assert (found.settings["prompts_per_step"], found.settings["epochs"], found.settings["eval_every"]) == (
+        "4",
+        "4",
+        "5",
+    )
 
 
-def test_the_page_says_what_the_questions_kept_aside_can_show(client: Callable[..., TestClient], engine: Engine) -> None:
+def test_the_page_says_what_the_questions_kept_aside_can_show(
+    client: Callable[..., TestClient], engine: Engine
+) -> None:
     judged(engine, 22)
     (found,) = suggestions(records_of(engine)[0])
     kept_aside = len(split(found.records)[1])
@@ -80,13 +97,18 @@ def test_the_method_fits_what_people_did() -> None:
     written = [Example(f"w{n}", (Response("a", rank=1, meta={"annotator": "Kim"}),)) for n in range(3)]
     found = suggestions([*written, *rated, *ties, *pairs])
     assert [(one.method, len(one.records)) for one in found] == [("dpo", 9), ("kto", 6), ("sft", 3)]
-    assert [one.responses[0].label for one in found[1].records] == [False, False, False, True, True, True], "the better half is good"
+    assert [one.responses[0].label for one in found[1].records] == [False, False, False, True, True, True], (
+        "the better half is good"
+    )
 
 
 def test_comments_and_the_guideline_are_offered_behind_what_people_preferred() -> None:
     said = {"comment": "Too stiff.\nGreet first.", "correction": "Hi! On Mondays."}
     pair = Example("q", (Response("a"), Response("b")), comparisons=(Comparison(0, 1),))
-    ties = [Example(f"t{n}", (Response("a"), Response("b")), comparisons=(Comparison(0, 1, 0.5),), meta=said) for n in range(2)]
+    ties = [
+        Example(f"t{n}", (Response("a"), Response("b")), comparisons=(Comparison(0, 1, 0.5),), meta=said)
+        for n in range(2)
+    ]
     found = suggestions([pair, *ties], "Be kind: greet first.")
     assert [(one.name, one.method, len(one.records)) for one in found] == [
         ("dpo", "dpo", 1),
@@ -106,7 +128,9 @@ def test_the_same_questions_are_kept_aside_when_more_are_judged() -> None:
     for count in (20, 100, 250):
         learned, kept = split(records[:count])
         assert len(learned) + len(kept) == count and kept and (count < 250 or 0.15 < len(kept) / count < 0.25)
-        assert {one.prompt for one in kept} <= {one.prompt for one in split(records)[1]}, "a later training learns from none of them"
+        assert {one.prompt for one in kept} <= {one.prompt for one in split(records)[1]}, (
+            "a later training learns from none of them"
+        )
 
 
 def test_the_page_says_what_there_is_and_refuses_mistakes(
@@ -124,7 +148,9 @@ def test_the_page_says_what_there_is_and_refuses_mistakes(
     add_items(engine, task, [Item("another question", [("one", None), ("two", None)])])
     item = next_work(engine, annotator, b"secret", task)
     assert item is not None
-    judge(engine, annotator, item.assignment, {"choice": "tie", "comment": "Too stiff.", "correction": "Hi!"}, "in words")
+    judge(
+        engine, annotator, item.assignment, {"choice": "tie", "comment": "Too stiff.", "correction": "Hi!"}, "in words"
+    )
     page = admin.get("/train", params={"method": "distill"}).text
     assert "1 comment and 1 correction will be used." in page and "by heart" in page and "“Greet first.”" in page
     compared = add_task(engine, task_name("week one"), "pair")
@@ -132,7 +158,9 @@ def test_the_page_says_what_there_is_and_refuses_mistakes(
     item = next_work(engine, annotator, b"secret", compared)
     assert item is not None and "Also learn from" not in page
     judge(engine, annotator, item.assignment, {"choice": "a"}, "own")
-    assert "Also learn from 1 vote on answers" in admin.get("/train").text, "what the page says is not older than the newest vote"
+    assert "Also learn from 1 vote on answers" in admin.get("/train").text, (
+        "what the page says is not older than the newest vote"
+    )
     assert "21 compared questions" in admin.get("/train").text
     assert "22 compared questions" in admin.get("/train", params={"own_answers": "yes"}).text
     form = {"method": "dpo", "model": "smollm2", "title": "Mine"}
@@ -150,11 +178,15 @@ def test_the_page_says_what_there_is_and_refuses_mistakes(
         assert someone.get("/train").status_code == 403 and someone.post("/train", data=form).status_code == 403
 
 
-def test_a_model_whose_answers_are_empty_is_no_beginning(engine: Engine, runs: Path, client: Callable[..., TestClient]) -> None:
+def test_a_model_whose_answers_are_empty_is_no_beginning(
+    engine: Engine, runs: Path, client: Callable[..., TestClient]
+) -> None:
     judged(engine)
     made(runs, lambda n: "" if n % 3 else f"new answer {n}")
     manifest = RunManifest.model_validate_json((runs / "mine/run.json").read_text())
-    (runs / "mine/run.json").write_text(manifest.model_copy(update={"judgements": {project_id(engine): "1-8"}}).model_dump_json())
+    (runs / "mine/run.json").write_text(
+        manifest.model_copy(update={"judgements": {project_id(engine): "1-8"}}).model_dump_json()
+    )
     page = client("admin").get("/train").text
     assert f'value="{runs / "mine/final"}"' in page and f'value="{runs / "mine/final"}" checked' not in page
 
@@ -183,8 +215,12 @@ def test_models_are_suggested_for_the_questions_and_the_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     admin = client("admin")
-    judged(engine, 200)  # of 8 words and a template of 25: 0.8 * 200 * 33 of the 20,000 words of an ordinary training, 0.264
-    asked = lambda **form: re.findall(r'value="(.*?)" (checked)?.*?about (\d+) (minutes|hours)', admin.get("/train", params=form).text)
+    judged(
+        engine, 200
+    )  # of 8 words and a template of 25: 0.8 * 200 * 33 of the 20,000 words of an ordinary training, 0.264
+    asked = lambda **form: re.findall(
+        r'value="(.*?)" (checked)?.*?about (\d+) (minutes|hours)', admin.get("/train", params=form).text
+    )
     assert asked() == [  # 1 + 1.25 * 0.264 * 30, 10 and 90 minutes
         ("HuggingFaceTB/SmolLM2-360M-Instruct", "checked", "11", "minutes"),
         ("smollm2", "", "4", "minutes"),
@@ -193,7 +229,9 @@ def test_models_are_suggested_for_the_questions_and_the_time(
     assert [row[0] for row in asked(language="zh", minutes="120")][:2] == ["Qwen/Qwen3-1.7B", "Qwen/Qwen3-0.6B"]
     assert "Memory: 16.0 GB, too much" in admin.get("/train/models", params={"method": "dpo", "language": "zh"}).text
     again = admin.get("/train", params={"model": "Qwen/Qwen3-8B"}).text
-    assert 'value="other" checked' in again and 'name="other" value="Qwen/Qwen3-8B"' in again, "what an earlier run took stays"
+    assert 'value="other" checked' in again and 'name="other" value="Qwen/Qwen3-8B"' in again, (
+        "what an earlier run took stays"
+    )
     monkeypatch.setattr(Estimates, "models", lambda _: None)
     page = admin.get("/train").text
     assert "Still measuring what they need" in page and 'value="smollm2" checked' in page

@@ -24,7 +24,11 @@ def test_the_estimate_follows_the_form(site: tuple[str, Engine], browser: Any, m
 
     def estimate(_: Estimates, words: list[str], records: object) -> RunEstimate:
         asked.append(line := " ".join(words))
-        return RunEstimate(minutes=(7, 9)) if "epochs=5" in line else RunEstimate(pending=asked.count(line) < 3, minutes=(3, 6))
+        return (
+            RunEstimate(minutes=(7, 9))
+            if "epochs=5" in line
+            else RunEstimate(pending=asked.count(line) < 3, minutes=(3, 6))
+        )
 
     monkeypatch.setattr(Estimates, "of", estimate)
     monkeypatch.setattr(training, "is_here", lambda name: True)
@@ -64,7 +68,9 @@ def test_the_page_of_a_job_shows_its_end_by_itself(site: tuple[str, Engine], bro
     assert "prompts_per_step: 16" in browser.find_element("css selector", "#output pre").text
 
 
-def test_the_page_of_a_comparison_shows_the_answers_when_they_are_there(site: tuple[str, Engine], browser: Any, tmp_path: Path) -> None:
+def test_the_page_of_a_comparison_shows_the_answers_when_they_are_there(
+    site: tuple[str, Engine], browser: Any, tmp_path: Path
+) -> None:
     address, engine = site
     make_admin(engine)
     made(tmp_path / "runs", lambda n: f"new answer {n}", 3)

@@ -41,7 +41,8 @@ class Model:
         yield Waiting("", doing="load")
         yield Reply(self.name)
         yield Reply(
-            f"{self.name} heard **{turns[-1]['content']}** after {len(turns)} turns at {temperature}", CUT if "new" in self.name else ""
+            f"{self.name} heard **{turns[-1]['content']}** after {len(turns)} turns at {temperature}",
+            CUT if "new" in self.name else "",
         )
 
 
@@ -57,12 +58,19 @@ def remembered(page: str) -> dict[str, str]:
     return {name: unescape(value) for name, value in re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form)}
 
 
-def test_both_answer_without_script_and_the_better_answer_is_kept(client: Callable[..., TestClient], engine: Engine) -> None:
+def test_both_answer_without_script_and_the_better_answer_is_kept(
+    client: Callable[..., TestClient], engine: Engine
+) -> None:
     admin = client("admin")
     page = admin.get("/try", params={"run": "mine"}).text
     page = admin.post("/try", data={**remembered(page), "message": "Hi", "system": "Be kind.", "temperature": "0"}).text
-    assert all(f"{name} heard <strong>Hi</strong> after 2 turns at 0.0" in page for name in ("old", "new")) and page.count("Cut here") == 1
-    kept = admin.post("/try/better", data={**remembered(page), "system": "Be kind.", "temperature": "0", "chosen": "0"}).text
+    assert (
+        all(f"{name} heard <strong>Hi</strong> after 2 turns at 0.0" in page for name in ("old", "new"))
+        and page.count("Cut here") == 1
+    )
+    kept = admin.post(
+        "/try/better", data={**remembered(page), "system": "Be kind.", "temperature": "0", "chosen": "0"}
+    ).text
     assert "Saved as a vote" in kept
     said, _ = counted(engine)
     (record,) = to_records(said)[0]
@@ -81,7 +89,9 @@ def test_a_talk_goes_on_with_the_new_answer_where_none_is_chosen(client: Callabl
 
 def test_answers_come_as_they_are_written(client: Callable[..., TestClient]) -> None:
     admin = client("admin")
-    lines = [json.loads(line) for line in admin.post("/try/words", data={"run": "mine", "message": "Hi"}).text.splitlines()]
+    lines = [
+        json.loads(line) for line in admin.post("/try/words", data={"run": "mine", "message": "Hi"}).text.splitlines()
+    ]
     assert [line["side"] for line in lines] == [0, 0, 0, 1, 1, 1] and lines[1]["text"] == "old" and lines[-1]["cut"]
     assert lines[0] == {"side": 0, "waiting": "load"}
     failed = admin.post("/try/words", data={"run": "mine", "message": "fail"}).text
@@ -110,7 +120,11 @@ def test_in_a_browser_the_talk_goes_on_in_the_same_page(engine: Engine, runs: Pa
         for number, message in enumerate(("Hi", "And you?"), 1):
             browser.find_element("name", "message").send_keys(message)
             browser.find_element("css selector", "#message button.main").click()
-            wait(lambda number=number: shown().count(f"after {2 * number - 1} turns") == 2 and "This answer is better" in shown())
+            wait(
+                lambda number=number: (
+                    shown().count(f"after {2 * number - 1} turns") == 2 and "This answer is better" in shown()
+                )
+            )
         assert not AXE.exists() or barriers(browser) == {}
         browser.find_elements("css selector", "#answers button")[0].click()
         wait(lambda: "Saved as a vote" in shown())

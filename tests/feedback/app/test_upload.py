@@ -71,7 +71,10 @@ def send(browser: TestClient, page: Response, **changes: str) -> Response:
 
 def answers_in(page: Response) -> dict[str, str]:
     """The buttons that answer a question about the columns, with their values."""
-    return {label: html.unescape(value) for value, label in re.findall(r'<button name="use" value="([^"]*)">([^<]*)<', page.text)}
+    return {
+        label: html.unescape(value)
+        for value, label in re.findall(r'<button name="use" value="([^"]*)">([^<]*)<', page.text)
+    }
 
 
 def only_task(engine: Engine) -> Task:
@@ -92,13 +95,19 @@ FILES = {
     "Google Sheets": ("q.csv", table(OWN_NAMES), "It is larger than 0."),
     "an empty first row": ("q.csv", table([("", "", ""), *GERMAN]), "Größer als 0."),
     "a workbook": ("q.xlsx", workbook([[], *GERMAN]), "Größer als 0."),
-    "merged names": ("q.xlsx", workbook([("Frage", "Antworten", None), (None, "A", "B"), *GERMAN[1:]], "A1:A2", "B1:C1"), "Größer als 0."),
+    "merged names": (
+        "q.xlsx",
+        workbook([("Frage", "Antworten", None), (None, "A", "B"), *GERMAN[1:]], "A1:A2", "B1:C1"),
+        "Größer als 0.",
+    ),
     "no names": ("q.csv", table(GERMAN[1:]), "Größer als 0."),
 }
 
 
 @pytest.mark.parametrize("kind", FILES)
-def test_a_table_as_people_save_it_is_judged_after_one_confirmation(engine: Engine, client: Callable[..., TestClient], kind: str) -> None:
+def test_a_table_as_people_save_it_is_judged_after_one_confirmation(
+    engine: Engine, client: Callable[..., TestClient], kind: str
+) -> None:
     name, content, answer = FILES[kind]
     admin = client("admin")
     page = upload(admin, content, name)
@@ -112,7 +121,9 @@ def test_a_table_as_people_save_it_is_judged_after_one_confirmation(engine: Engi
     assert not list(uploads.folder_of(engine).iterdir()), "used files are deleted"
 
 
-def test_a_table_of_judgements_is_decided_once(engine: Engine, client: Callable[..., TestClient], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_table_of_judgements_is_decided_once(
+    engine: Engine, client: Callable[..., TestClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """For the page; what the page showed is added without looking again."""
     decided, decide = list[Any](), recognise.read_table
     monkeypatch.setattr(recognise, "read_table", lambda *given: decided.append(given) or decide(*given))
@@ -128,7 +139,9 @@ def test_a_table_of_judgements_is_decided_once(engine: Engine, client: Callable[
     assert only_task(engine).judgements == 2 and len(decided) == 1
 
 
-def test_a_column_that_is_not_used_can_be_chosen_and_the_page_follows(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_a_column_that_is_not_used_can_be_chosen_and_the_page_follows(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     """And what was taken for an answer can be left out; the names of unknown columns are those of the models."""
     rows = [("Topic", "Question", "GPT", "Llama"), *(("size", *row) for row in OWN_NAMES[1:])]
     admin = client("admin")
@@ -136,7 +149,10 @@ def test_a_column_that_is_not_used_can_be_chosen_and_the_page_follows(engine: En
     form = form_of(page.text, page.url.path)
     assert [form[f"role-{n}"] for n in range(4)] == ["", "prompt", "response", "response"]
     page = send(admin, page, **{"role-3": "", "action": "look"})
-    assert "Rate the answers" in page.text.partition("selected>")[2] and "There is one answer to each question." in page.text
+    assert (
+        "Rate the answers" in page.text.partition("selected>")[2]
+        and "There is one answer to each question." in page.text
+    )
     page = send(admin, page, **{"role-3": "response", "role-0": "system", "action": "look"})
     assert "Instructions" in page.text and "There are two answers" in page.text
     send(admin, page, **{"role-0": "", "action": "add"})
@@ -148,7 +164,9 @@ def test_a_column_that_is_not_used_can_be_chosen_and_the_page_follows(engine: En
 OLD_NEW = [("Nr.", "Frage", "Alte Antwort", "Neue Antwort"), *((n, *row) for n, row in enumerate(GERMAN[1:], 1))]
 
 
-def test_another_row_has_the_names_and_nothing_chosen_is_lost(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_another_row_has_the_names_and_nothing_chosen_is_lost(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     """The rows above the names are shown as they are, and some from the middle."""
     admin = client("admin")
     rows = [("Rückmeldungen", "aus dem", "Mai"), ("Spalte 1", "Spalte 2", "Spalte 3"), *GERMAN]
@@ -158,7 +176,9 @@ def test_another_row_has_the_names_and_nothing_chosen_is_lost(engine: Engine, cl
     page = send(admin, page, heading="3", action="look")
     form = form_of(page.text, page.url.path)
     assert [form[f"column-{n}"] for n in range(3)] == [*GERMAN[0]] and "Rückmeldungen" in page.text
-    assert [form["heading"], *(form[f"role-{n}"] for n in range(3))] == ["3", "prompt", "response", ""], "what was chosen stays"
+    assert [form["heading"], *(form[f"role-{n}"] for n in range(3))] == ["3", "prompt", "response", ""], (
+        "what was chosen stays"
+    )
     page = send(admin, page, kind="write", action="look")
     page = send(admin, page, **{"role-2": "response", "kind": "pair", "action": "look"})
     assert "Add 60 questions" in page.text
@@ -184,13 +204,18 @@ def test_the_next_file_of_a_task_is_read_as_the_one_before(engine: Engine, clien
     assert [form[f"role-{n}"] for n in range(4)] == ["", "prompt", "rejected", "chosen"] and not answers_in(page)
     assert "Add 30 questions" in page.text
     other = upload(
-        admin, table([("Frage", "Alte Antwort", "Neue Antwort", "Wer"), *((*row[1:], "Kim") for row in OLD_NEW[1:])]), task=str(task)
+        admin,
+        table([("Frage", "Alte Antwort", "Neue Antwort", "Wer"), *((*row[1:], "Kim") for row in OLD_NEW[1:])]),
+        task=str(task),
     )
     assert "Neue Antwort" in answers_in(other), "other columns are asked about again"
 
 
 def test_letters_are_guessed_and_another_encoding_can_be_chosen(client: Callable[..., TestClient]) -> None:
-    polish = [("Pytanie", "Odpowiedź A", "Odpowiedź B"), ("Gdzie jest źródło?", "Pod górą, tuż za łąką.", "Nie wiem, może dalej.")]
+    polish = [
+        ("Pytanie", "Odpowiedź A", "Odpowiedź B"),
+        ("Gdzie jest źródło?", "Pod górą, tuż za łąką.", "Nie wiem, może dalej."),
+    ]
     admin = client("admin")
     page = upload(admin, table(polish, "cp1250"))
     assert "łąką" in page.text
@@ -213,8 +238,14 @@ def test_equal_answers_are_left_out_and_the_page_says_so(engine: Engine, client:
     assert only_task(engine).items == 60 and "Nobody knows." not in texts(engine)
 
 
-def test_a_question_about_a_column_is_answered_with_one_button(engine: Engine, client: Callable[..., TestClient]) -> None:
-    rows = [("prompt", "response_a", "response_b", "Ann says"), ("q 1", "one", "two", "A"), ("q 2", "one", "three", "B")]
+def test_a_question_about_a_column_is_answered_with_one_button(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
+    rows = [
+        ("prompt", "response_a", "response_b", "Ann says"),
+        ("q 1", "one", "two", "A"),
+        ("q 2", "one", "three", "B"),
+    ]
     admin = client("admin")
     page = upload(admin, table(rows))
     assert "“Ann says” is not used. Is it this?" in page.text
@@ -231,7 +262,9 @@ def test_a_question_about_a_column_is_answered_with_one_button(engine: Engine, c
         ("Question\tA\tB\nWhat is new?\tThis is.\tThat is.\nAnd old?\tThis was.\tThat was.", "pair"),
     ],
 )
-def test_questions_and_cells_can_be_pasted(engine: Engine, client: Callable[..., TestClient], text: str, kind: str) -> None:
+def test_questions_and_cells_can_be_pasted(
+    engine: Engine, client: Callable[..., TestClient], text: str, kind: str
+) -> None:
     admin = client("admin")
     send(admin, admin.post("/upload", data={"text": text}), action="add")
     task = only_task(engine)
@@ -240,7 +273,10 @@ def test_questions_and_cells_can_be_pasted(engine: Engine, client: Callable[...,
 
 def test_files_of_several_models_are_compared(engine: Engine, client: Callable[..., TestClient]) -> None:
     admin = client("admin")
-    files = [("files", (f"{name}.csv", table([("prompt", "response"), ("q 1", f"{name} 1"), ("q 2", f"{name} 2")]))) for name in "ab"]
+    files = [
+        ("files", (f"{name}.csv", table([("prompt", "response"), ("q 1", f"{name} 1"), ("q 2", f"{name} 2")])))
+        for name in "ab"
+    ]
     send(admin, admin.post("/upload", files=files), action="add")
     assert only_task(engine).items == 2 and sorted(texts(engine)) == ["a 1", "a 2", "b 1", "b 2"]
 
@@ -249,26 +285,42 @@ def test_each_file_has_its_own_row_with_the_names(engine: Engine, client: Callab
     """The row that somebody chose is that of the first file."""
     admin = client("admin")
     first, second = [("From Tom",), ("Week 1",), *OWN_NAMES[:31]], [OWN_NAMES[0], *OWN_NAMES[31:]]
-    page = admin.post("/upload", files=[("files", (f"{name}.csv", table(rows))) for name, rows in (("a", first), ("b", second))])
+    page = admin.post(
+        "/upload", files=[("files", (f"{name}.csv", table(rows))) for name, rows in (("a", first), ("b", second))]
+    )
     page = send(admin, page, **{"was-heading": "1", "heading": "3", "action": "look"})
     send(admin, page, action="add")
     assert only_task(engine).items == 60 and "It is larger than 30." in texts(engine)
 
 
-def test_templates_that_answer_many_questions_alike_are_answers(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_templates_that_answer_many_questions_alike_are_answers(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     """Nor are they a category, such as the topic beside them."""
-    rows = [(f"Is bag {n} fresh?", ("Delivery", "Products")[n % 2], f"Yes, bag {n} is.", "Please see the package.") for n in range(9)]
+    rows = [
+        (f"Is bag {n} fresh?", ("Delivery", "Products")[n % 2], f"Yes, bag {n} is.", "Please see the package.")
+        for n in range(9)
+    ]
     rows += [("Do you open on Sunday?", "Delivery", "We do!", "Please see our website.")]
     admin = client("admin")
     send(admin, upload(admin, table([("Question", "Topic", "Answer from Jonas", "Template"), *rows])), action="add")
-    assert only_task(engine).kind == "pair" and {"Yes, bag 8 is.", "Please see the package."} < {*texts(engine)} - {"Delivery"}
+    assert only_task(engine).kind == "pair" and {"Yes, bag 8 is.", "Please see the package."} < {*texts(engine)} - {
+        "Delivery"
+    }
 
 
 def test_what_people_are_asked_is_chosen_with_the_file(engine: Engine, client: Callable[..., TestClient]) -> None:
     admin = client("admin")
     page = upload(admin, table([row[:2] for row in OWN_NAMES]), overlap="1")
     page = send(admin, page, **{"role-1": "response", "action": "look"})
-    asked = {"attributes": "polite, correct", "scale": "3", "lowest": "no", "highest": "yes", "comments": "on", "overlap": "2"}
+    asked = {
+        "attributes": "polite, correct",
+        "scale": "3",
+        "lowest": "no",
+        "highest": "yes",
+        "comments": "on",
+        "overlap": "2",
+    }
     page = send(admin, page, **asked, guideline="Be **fair**.", action="look")
     assert "polite" in page.text and "3: yes" in page.text and "<strong>fair</strong>" in page.text
     send(admin, page, action="add", name="Tone")
@@ -291,7 +343,9 @@ def test_what_cannot_be_read_is_said_and_nothing_is_kept(engine: Engine, client:
     assert admin.post("/upload", data={"text": " "}).status_code == 400
 
 
-def test_only_administrators_may_send_much_and_not_without_end(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_only_administrators_may_send_much_and_not_without_end(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     large = table([("prompt", "response_a", "response_b"), ("q", "a" * 3_000_000, "b")])
     assert "Add 1 question" in upload(client("admin"), large).text
     assert upload(client("annotator"), large).status_code == 403
@@ -308,7 +362,9 @@ def test_files_that_nobody_used_are_deleted_after_a_day(engine: Engine, client: 
     assert admin.get(old.url.path).status_code == 404 and admin.get(new.url.path).status_code == 200
 
 
-def test_a_wrong_upload_is_taken_back_and_the_right_one_can_follow(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_a_wrong_upload_is_taken_back_and_the_right_one_can_follow(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     admin = client("admin")
     done = send(admin, upload(admin, table(GERMAN)), action="add")
     first = only_task(engine)
@@ -317,7 +373,9 @@ def test_a_wrong_upload_is_taken_back_and_the_right_one_can_follow(engine: Engin
     page = admin.get(done.url.path).text
     assert "1 vote will no longer count." in page
     address = f"/tasks/{first.id}/added/delete"
-    assert admin.post(address, data=form_of(page, address)).url.path == "/begin" and not [t for t in all_tasks(engine) if t.removed is None]
+    assert admin.post(address, data=form_of(page, address)).url.path == "/begin" and not [
+        t for t in all_tasks(engine) if t.removed is None
+    ]
     send(admin, upload(admin, table(GERMAN[:31])), action="add")
     second = only_task(engine)
     assert second.id != first.id and (second.name, second.items) == ("questions", 30), "the name is free again"
@@ -339,7 +397,9 @@ def test_the_page_counts_the_questions_that_will_be_there(engine: Engine, client
     assert re.search(r'value="add" disabled>\s*Add 0 questions', upload(admin, table(GERMAN), task=task).text)
 
 
-def test_nobody_judges_the_same_question_again_when_a_longer_file_comes(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_nobody_judges_the_same_question_again_when_a_longer_file_comes(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     admin = client("admin")
     send(admin, upload(admin, table(GERMAN[:31])), action="add", name="Week 1")
     task = only_task(engine).id
@@ -358,7 +418,9 @@ def test_a_corrected_file_shows_what_it_changes(engine: Engine, client: Callable
     send(admin, upload(admin, table(OWN_NAMES[:11])), action="add")
     corrected = [*OWN_NAMES[:10], (OWN_NAMES[10][0], "It is larger than nine.", OWN_NAMES[10][2])]
     page = send(admin, upload(admin, table(corrected), task=str(only_task(engine).id)), action="add").text
-    assert "1 question changed: replace it?" in page and page.count('class="sides"') == 1, "the other answer is the same"
+    assert "1 question changed: replace it?" in page and page.count('class="sides"') == 1, (
+        "the other answer is the same"
+    )
     assert "It is larger than <mark>9</mark>" in page and "It is larger than <mark>nine</mark>" in page
 
 
@@ -411,7 +473,9 @@ def test_one_broken_character_leaves_the_others_right(client: Callable[..., Test
 def test_every_format_can_be_looked_at(client: Callable[..., TestClient]) -> None:
     """Its records or judgements are shown as annotators see them."""
     admin = client("admin")
-    pages = {name: upload(admin, f"{row}\n", "data.jsonl").text for name, row in EXAMPLES.items() if name != "plain-text"}
+    pages = {
+        name: upload(admin, f"{row}\n", "data.jsonl").text for name, row in EXAMPLES.items() if name != "plain-text"
+    }
     assert [name for name, page in pages.items() if 'class="sample"' not in page] == []
 
 
@@ -430,10 +494,14 @@ assert not {"torch", "transformers", "datasets"} & set(sys.modules)
     assert done.returncode == 0, done.stderr
 
 
-def test_a_name_that_is_taken_is_refused_with_everything_kept(engine: Engine, client: Callable[..., TestClient]) -> None:
+def test_a_name_that_is_taken_is_refused_with_everything_kept(
+    engine: Engine, client: Callable[..., TestClient]
+) -> None:
     admin = client("admin")
     send(admin, upload(admin, table(GERMAN)), action="add", name="Mine")
     page = send(admin, upload(admin, table(CHINESE)), action="add", name="Mine", guideline="Read twice.")
-    assert page.status_code == 400 and "there is a task with this name already" in page.text and "Read twice." in page.text
+    assert (
+        page.status_code == 400 and "there is a task with this name already" in page.text and "Read twice." in page.text
+    )
     with engine.connect() as connection:
         assert len(connection.scalars(select(tasks.c.id)).all()) == 1

@@ -33,7 +33,9 @@ def test_who_has_to_sign_in_sees_the_page_that_they_opened(engine: Engine, clien
 )
 def test_signing_in_leads_nobody_to_another_site(client: Callable[..., TestClient], address: str) -> None:
     client("annotator", "Kim")
-    answer = client().post("/sign-in", data={"name": "Kim", "password": PASSWORD, "to": address}, follow_redirects=False)
+    answer = client().post(
+        "/sign-in", data={"name": "Kim", "password": PASSWORD, "to": address}, follow_redirects=False
+    )
     assert answer.headers["location"] == "/"
 
 
@@ -64,17 +66,24 @@ def test_after_a_mistake_the_button_leads_back_to_the_form(client: Callable[...,
     form = {"old": "wrong", "new": PASSWORD}
     page = kim.post("/account/password", data=form, headers={"Referer": "http://testserver/account"})
     assert page.status_code == 400 and '<a class="button" href="/account">' in page.text
-    assert '<a class="button" href="/">' in kim.post("/account/password", data=form, headers={"Referer": "http://elsewhere/x"}).text
+    assert (
+        '<a class="button" href="/">'
+        in kim.post("/account/password", data=form, headers={"Referer": "http://elsewhere/x"}).text
+    )
 
 
 @pytest.mark.long
 def test_a_full_disk_is_named_and_what_was_saved_stays(engine: Engine, client: Callable[..., TestClient]) -> None:
     add_pairs(engine, 3)
-    kim = TestClient(client("annotator", "Kim").app, headers={"Origin": "http://testserver"}, raise_server_exceptions=False)
+    kim = TestClient(
+        client("annotator", "Kim").app, headers={"Origin": "http://testserver"}, raise_server_exceptions=False
+    )
     kim.post("/sign-in", data={"name": "Kim", "password": PASSWORD})
     address, hidden = fields(kim.get("/judge").text)
     engine.dispose()
-    event.listen(engine, "connect", lambda connection, _: connection.execute("PRAGMA max_page_count=1"))  # no page more than there are
+    event.listen(
+        engine, "connect", lambda connection, _: connection.execute("PRAGMA max_page_count=1")
+    )  # no page more than there are
     comment = {"choice": "a", "comment": "long " * 900}
     answers = [kim.post(address, data={**hidden, "key": f"{n}", "choice": "ab"[n % 2], **comment}) for n in range(60)]
     full = next(answer for answer in answers if answer.status_code != 200)

@@ -96,7 +96,11 @@ class Visitor:
         done = list[str]()
         wait(lambda: done.append(self.browser.execute_script(CLICK, t(words))) or done[-1])
         if done[-1] == "leaves":
-            wait(lambda: self.browser.execute_script("return document.readyState === 'complete' && !document.body.dataset.left"))
+            wait(
+                lambda: self.browser.execute_script(
+                    "return document.readyState === 'complete' && !document.body.dataset.left"
+                )
+            )
 
     def press(self, place: str) -> None:
         """Scroll to what a CSS selector finds, and click on it with the mouse or a finger."""

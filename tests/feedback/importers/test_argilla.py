@@ -23,7 +23,11 @@ def records(folder: Path, *rows: Any) -> Imported:
 def answers(question: str, **by_user: tuple[Any, str]) -> dict[str, Any]:
     """The columns of a question as `to_datasets()` has them."""
     name = f"{question}.responses"
-    return {name: [v for v, _ in by_user.values()], f"{name}.users": [*by_user], f"{name}.status": [s for _, s in by_user.values()]}
+    return {
+        name: [v for v, _ in by_user.values()],
+        f"{name}.users": [*by_user],
+        f"{name}.status": [s for _, s in by_user.values()],
+    }
 
 
 def server(user: str, status: str, **values: Any) -> dict[str, Any]:
@@ -37,9 +41,20 @@ SAID = {"u1": ("response1", "submitted"), "u2": ("response2", "draft"), "u3": ("
     "record",
     [
         {**FLAT, **answers("better", **SAID)},
-        {"id": "r1", "fields": FIELDS, "responses": [server(user, status, better=said) for user, (said, status) in SAID.items()]},
-        {"id": "r1", "fields": FIELDS, "responses": {"better": [{"user_id": u, "value": v, "status": s} for u, (v, s) in SAID.items()]}},
-        {**FIELDS, "better": [{"user_id": user, "value": said, "status": status} for user, (said, status) in SAID.items()]},
+        {
+            "id": "r1",
+            "fields": FIELDS,
+            "responses": [server(user, status, better=said) for user, (said, status) in SAID.items()],
+        },
+        {
+            "id": "r1",
+            "fields": FIELDS,
+            "responses": {"better": [{"user_id": u, "value": v, "status": s} for u, (v, s) in SAID.items()]},
+        },
+        {
+            **FIELDS,
+            "better": [{"user_id": user, "value": said, "status": status} for user, (said, status) in SAID.items()],
+        },
     ],
     ids=["flat", "server", "nested", "version-1"],
 )
@@ -57,7 +72,11 @@ def test_an_export_without_status_is_read_and_said(tmp_path: Path) -> None:
         "suggestions": {},
         "responses": {"better": [{"value": "response1", "user_id": "u1"}]},
     }
-    found = records(tmp_path, nested, {**nested, "responses": {}, "suggestions": {"better": {"value": "response2", "agent": "model"}}})
+    found = records(
+        tmp_path,
+        nested,
+        {**nested, "responses": {}, "suggestions": {"better": {"value": "response2", "agent": "model"}}},
+    )
     assert len(found.judged) == 1 and found.left_out == {"nobody has judged it": 1}
     assert "to_datasets().to_json" in found.notes[0]
 
@@ -74,9 +93,19 @@ def test_rankings_ratings_and_texts(tmp_path: Path) -> None:
             **three,
             **answers("rank", u1=(["reply-2", "reply-3", "reply-1"], "submitted"), u2=(ties, "submitted")),
         },
-        {"id": "2", "_server_id": "s", **single, **answers("helpful", u1=(4, "submitted")), **answers("honest", u1=(5, "submitted"))},
+        {
+            "id": "2",
+            "_server_id": "s",
+            **single,
+            **answers("helpful", u1=(4, "submitted")),
+            **answers("honest", u1=(5, "submitted")),
+        },
         {"id": "3", "_server_id": "s", "prompt": "Hi", **answers("answer", u1=("Hello!", "submitted"))},
-        {**FLAT, **answers("better", u1=("response1", "submitted")), **answers("why", u1=("It is a fruit.", "submitted"))},
+        {
+            **FLAT,
+            **answers("better", u1=("response1", "submitted")),
+            **answers("why", u1=("It is a fruit.", "submitted")),
+        },
     )
     assert [(one.kind, one.value) for one in found.judged] == [
         ("rank", {"ranks": [3, 1, 2]}),
@@ -91,7 +120,9 @@ def test_rankings_ratings_and_texts(tmp_path: Path) -> None:
 def test_a_record_that_cannot_be_used_is_counted(tmp_path: Path) -> None:
     said = answers("better", u1=("response1", "submitted"))
     (tmp_path / "records.jsonl").write_text(
-        "\n".join([json.dumps({**FLAT, **said}), json.dumps({**FLAT, **said, "prompt": ""}), '{"id": "r2", "_server_id"'])
+        "\n".join(
+            [json.dumps({**FLAT, **said}), json.dumps({**FLAT, **said, "prompt": ""}), '{"id": "r2", "_server_id"']
+        )
     )
     found = read_judgements([str(tmp_path / "records.jsonl")])
     assert len(found.judged) == 1

@@ -22,7 +22,11 @@ def test_each_question_is_a_comparison_by_each_person(tmp_path: Path) -> None:
     (path := tmp_path / "form.csv").write_text(FORM)
     found = read_judgements([str(path)])
     chosen = [(one.annotator, one.item.prompt, one.item.responses[one.value["winner"]][0]) for one in found.judged]
-    expected = [("ann@example.org", "Hi?", "Hello!"), ("ann@example.org", "Who are you?", "A model."), ("ben@example.org", "Hi?", "Go.")]
+    expected = [
+        ("ann@example.org", "Hi?", "Hello!"),
+        ("ann@example.org", "Who are you?", "A model."),
+        ("ben@example.org", "Hi?", "Go."),
+    ]
     assert chosen == expected and found.left_out == {"skipped": 1}
     assert "'Hi?' with 'Hello!', 'Go.'" in found.notes[0]
     with pytest.raises(UserError, match="preftune feedback import FILE"):
@@ -30,7 +34,9 @@ def test_each_question_is_a_comparison_by_each_person(tmp_path: Path) -> None:
 
 
 def test_a_form_without_the_responses_is_refused(tmp_path: Path) -> None:
-    (path := tmp_path / "form.csv").write_text("Timestamp,Email Address,Question 1,Question 2\n2024/05/01,ann@example.org,A,B\n")
+    (path := tmp_path / "form.csv").write_text(
+        "Timestamp,Email Address,Question 1,Question 2\n2024/05/01,ann@example.org,A,B\n"
+    )
     for reader in (lambda name: read_judgements([name]), read):
         with pytest.raises(UserError, match=r"answers to a form.*prompt, response_a, response_b, annotator and winner"):
             reader(str(path))

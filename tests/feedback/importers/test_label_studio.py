@@ -86,7 +86,10 @@ def test_names_of_models_are_no_responses(tmp_path: Path) -> None:
 def test_skipped_and_unfinished_tasks_are_counted(tmp_path: Path) -> None:
     left = pairwise("left", "a,b")
     open_task = {"id": 2, "data": PAIR, "annotations": []}
-    found = export(tmp_path, [task(PAIR, left), task(PAIR, left, was_cancelled=True), task(PAIR), open_task, {**open_task, "drafts": [{}]}])
+    found = export(
+        tmp_path,
+        [task(PAIR, left), task(PAIR, left, was_cancelled=True), task(PAIR), open_task, {**open_task, "drafts": [{}]}],
+    )
     assert len(found.judged) == 1
     assert found.left_out == {"skipped": 1, "annotations without an answer": 1, "nobody has judged it": 1, "drafts": 1}
 
@@ -124,8 +127,16 @@ def test_ratings_rankings_choices_and_marked_text(tmp_path: Path) -> None:
         tmp_path,
         [
             task(PAIR, result("rating", "quality_a", "a", rating=5), result("rating", "quality_b", "b", rating=1)),
-            task(PAIR, result("choices", "which", "a", choices=["Answer 2"]), result("choices", "topic", "a", choices=["food"])),
-            task(PAIR, result("choices", "which", "a", choices=["Both are bad"]), result("choices", "topic", "a", choices=["both"])),
+            task(
+                PAIR,
+                result("choices", "which", "a", choices=["Answer 2"]),
+                result("choices", "topic", "a", choices=["food"]),
+            ),
+            task(
+                PAIR,
+                result("choices", "which", "a", choices=["Both are bad"]),
+                result("choices", "topic", "a", choices=["both"]),
+            ),
             task(three, result("ranker", "rank", "list", ranker=["z", "x", "y"])),
             task(single, result("labels", "error", "txt", start=5, end=13, text="mourning", labels=["Spelling"])),
             task({"prompt": "Hi"}, result("textarea", "answer", "txt", text=["Hello!"])),
@@ -146,13 +157,17 @@ def test_columns_can_be_named(tmp_path: Path) -> None:
     tasks = [task({"topic": "Hi", "plum": "Plum.", "brick": "Brick."}, pairwise("left", "brick,plum"))]
     with pytest.raises(UserError, match=r"no prompt among the columns topic, plum, brick.*--columns"):
         export(tmp_path, tasks)
-    found = read_judgements([str(tmp_path / "export.json")], columns={"prompt": "topic", "response_a": "plum", "response_b": "brick"})
+    found = read_judgements(
+        [str(tmp_path / "export.json")], columns={"prompt": "topic", "response_a": "plum", "response_b": "brick"}
+    )
     assert [better(one) for one in found.judged] == ["Brick."]
 
 
 def test_models_stay_with_their_responses(tmp_path: Path) -> None:
     data = {"prompt": "Hi", "response_a": "Hello!", "response_b": "Bye.", "model_a": "one", "model_b": "two"}
-    config = '<Pairwise name="better" toName="b,a"/><Text name="a" value="$response_a"/><Text name="b" value="$response_b"/>'
+    config = (
+        '<Pairwise name="better" toName="b,a"/><Text name="a" value="$response_a"/><Text name="b" value="$response_b"/>'
+    )
     (one,) = export(tmp_path, [task(data, pairwise("left", "b,a"))], config).judged
     assert one.item.responses[one.value["winner"]] == ("Bye.", "two")
 
@@ -167,7 +182,12 @@ def test_a_ranking_is_read_as_the_ranker_saves_it(tmp_path: Path) -> None:
 
 
 def test_marks_in_pages_are_places_in_the_text(tmp_path: Path) -> None:
-    value = {"start": "/p[1]/text()[1]", "end": "/p[1]/text()[1]", "globalOffsets": {"start": 3, "end": 8}, "hypertextlabels": ["Wrong"]}
+    value = {
+        "start": "/p[1]/text()[1]",
+        "end": "/p[1]/text()[1]",
+        "globalOffsets": {"start": 3, "end": 8},
+        "hypertextlabels": ["Wrong"],
+    }
     result = {"from_name": "error", "to_name": "response", "type": "hypertextlabels", "value": value}
     (judged,) = export(tmp_path, [task({"prompt": "Hi?", "response": "Go away."}, result)]).judged
     assert judged.value == {"spans": [{"start": 3, "end": 8, "category": "Wrong"}]}

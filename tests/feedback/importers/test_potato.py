@@ -17,7 +17,9 @@ ITEMS = [
 ]
 
 
-def project(folder: Path, answers: dict[str, Any], *, config: str = "", items: list[Any] = ITEMS, **more: Any) -> Imported:
+def project(
+    folder: Path, answers: dict[str, Any], *, config: str = "", items: list[Any] = ITEMS, **more: Any
+) -> Imported:
     """A project's folder with one annotator, `ann`, whose name also is that of a split."""
     state = {"user_id": "ann", "instance_id_to_label_to_value": answers, **more}
     (folder / "annotation_output" / "test_ann").mkdir(parents=True, exist_ok=True)
@@ -57,26 +59,36 @@ def test_a_scale_is_read_through_its_middle(tmp_path: Path) -> None:
     answers = {"1": [label("better", "scale_value", "1")], "2": [label("better", "scale_value", "6")]}
     with pytest.raises(UserError, match=r"the middle of the scale 'better' is not known.*config.yaml"):
         project(tmp_path, answers)
-    config = (
-        "annotation_schemes:\n  - {annotation_type: pairwise, name: better, mode: scale, items_key: responses, scale: {min: 1, max: 6}}\n"
-    )
+    config = "annotation_schemes:\n  - {annotation_type: pairwise, name: better, mode: scale, items_key: responses, scale: {min: 1, max: 6}}\n"
     found = project(tmp_path, answers, config=config)
     assert texts(found) == ["Water.", "Plum."] and [one.value["strength"] for one in found.judged] == [2.5, 2.5]
 
 
 def test_several_questions_are_several_tasks(tmp_path: Path) -> None:
     """As in Potato's own example for preferences."""
-    said = [label("accuracy", "selection", "tie"), label("helpfulness", "selection", "B"), label("overall_preference", "scale_value", "-3")]
+    said = [
+        label("accuracy", "selection", "tie"),
+        label("helpfulness", "selection", "B"),
+        label("overall_preference", "scale_value", "-3"),
+    ]
     found = project(tmp_path, {"1": [*said, label("justification", "text_box", "Why not.")]})
     assert {one.question: one.value["winner"] for one in found.judged} == {"": 0, "helpfulness": 1, "accuracy": None}
-    assert "overall_preference is the main one" in found.notes[0] and found.left_out == {"answers to other questions": 1}
+    assert "overall_preference is the main one" in found.notes[0] and found.left_out == {
+        "answers to other questions": 1
+    }
 
 
 def test_a_pair_is_compared_in_several_dimensions(tmp_path: Path) -> None:
     config = "annotation_schemes:\n  - {annotation_type: pairwise, name: better, items_key: responses}\n"
-    said = [label("better", "clear", "A"), label("better", "polite", "B"), label("better", "justification", "It greets.")]
+    said = [
+        label("better", "clear", "A"),
+        label("better", "polite", "B"),
+        label("better", "justification", "It greets."),
+    ]
     found = project(tmp_path, {"1": said}, config=config)
-    assert {one.question: one.value["winner"] for one in found.judged} == {"": 0, "better: polite": 1}, "the first is the main one"
+    assert {one.question: one.value["winner"] for one in found.judged} == {"": 0, "better: polite": 1}, (
+        "the first is the main one"
+    )
 
 
 def test_all_kinds_of_answers(tmp_path: Path) -> None:
@@ -88,7 +100,9 @@ def test_all_kinds_of_answers(tmp_path: Path) -> None:
         {"id": "write", "prompt": "Hi"},
     ]
     errors = {
-        "errors": [{"start": 5, "end": 13, "text": "mourning", "type": "Fluency", "subtype": "Spelling", "severity": "Major"}],
+        "errors": [
+            {"start": 5, "end": 13, "text": "mourning", "type": "Fluency", "subtype": "Spelling", "severity": "Major"}
+        ],
         "score": 95,
     }
     rewards = {"steps": [{"index": 0, "reward": 1}, {"index": 1, "reward": -1}], "mode": "per_step"}
@@ -103,7 +117,9 @@ def test_all_kinds_of_answers(tmp_path: Path) -> None:
             "write": [label("answer", "text_box", "Hello!")],
         },
         items=items,
-        instance_id_to_span_to_value={"span": [[{"schema": "marks", "name": "odd", "start": 0, "end": 4, "title": "Odd"}, "true"]]},
+        instance_id_to_span_to_value={
+            "span": [[{"schema": "marks", "name": "odd", "start": 0, "end": 4, "title": "Odd"}, "true"]]
+        },
         instance_id_to_behavioral_data={"write": {"total_time_ms": 1500}},
     )
     assert {(one.kind, json.dumps(one.value)) for one in found.judged} == {

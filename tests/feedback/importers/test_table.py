@@ -29,7 +29,9 @@ def said(found: Imported) -> list[str]:
         if one.kind == "rate":
             value = " ".join(f"{score:g}" for scores in one.value["scores"] for score in scores.values())
         else:
-            value = "bad" if one.value["both_bad"] else "tie" if one.value["winner"] is None else "ab"[one.value["winner"]]
+            value = (
+                "bad" if one.value["both_bad"] else "tie" if one.value["winner"] is None else "ab"[one.value["winner"]]
+            )
         told.append(f"{one.annotator}: {value}")
     return told
 
@@ -108,17 +110,25 @@ def test_numbers_of_people_may_be_ratings_or_votes_and_the_refusal_has_the_optio
 
 
 def test_what_is_left_out_or_guessed_is_said(tmp_path: Path) -> None:
-    header, rows = f"{PAIRS},annotator,choice", ["Hi,x,y,Ann,a", "Why?,x,y,Ann,", "Who?,x,y,Ann,n/a", "How?,x,y,Ann,skip"]
+    header, rows = (
+        f"{PAIRS},annotator,choice",
+        ["Hi,x,y,Ann,a", "Why?,x,y,Ann,", "Who?,x,y,Ann,n/a", "How?,x,y,Ann,skip"],
+    )
     found = table(tmp_path, header, *rows)
     assert said(found) == ["Ann: a"] and found.left_out == {"skipped": 3}
     for unclear in ("maybe", "left"):
         with pytest.raises(UserError, match=f"table.csv:6: the choice is '{unclear}'. Write a, b, tie or both_bad"):
             table(tmp_path, header, *rows, f"What?,x,y,Ann,{unclear}")
-    rejected = table(tmp_path, f"AssignmentStatus,WorkerId,{PAIRS},choice", "Approved,w1,Hi?,x,y,a", "Rejected,w2,Hi?,x,y,b")
+    rejected = table(
+        tmp_path, f"AssignmentStatus,WorkerId,{PAIRS},choice", "Approved,w1,Hi?,x,y,a", "Rejected,w2,Hi?,x,y,b"
+    )
     assert rejected.left_out == {"work that the requester rejected": 1}
     assert "--columns '{annotator: COLUMN}'" in table(tmp_path, f"{PAIRS},choice", "Hi,x,y,a").notes[0]
     ranked = table(tmp_path, "prompt,response,rank,rater", "Hi,x,1,Ann", "Hi,y,2,Ann", "Hi,y,1,Bo", "Hi,x,2,Bo")
-    assert [(one.annotator, one.item.responses[one.value["winner"]][0]) for one in ranked.judged] == [("Ann", "x"), ("Bo", "y")]
+    assert [(one.annotator, one.item.responses[one.value["winner"]][0]) for one in ranked.judged] == [
+        ("Ann", "x"),
+        ("Bo", "y"),
+    ]
     assert ranked.notes == ("4 rows with ranks are 2 rankings.",)
 
 
@@ -127,13 +137,21 @@ def test_columns_with_names_of_their_own_can_be_named(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"--columns '\{prompt: COLUMN"):
         table(tmp_path, *text)
     assert said(table(tmp_path, *text, columns={"prompt": "topic", "annotator": "nick"})) == ["Ann: b"]
-    roles = {"prompt": "prompt", "response": "response", "Anna": "score", "Ben": "score"}  # as people call them in the app
+    roles = {
+        "prompt": "prompt",
+        "response": "response",
+        "Anna": "score",
+        "Ben": "score",
+    }  # as people call them in the app
     assert fields_of(roles) == {"prompt": "prompt", "completion": "response", "annotator": "Anna, Ben"}
 
 
 def test_letters_under_names_are_votes_in_training_too_unless_they_are_called_like_sides(tmp_path: Path) -> None:
     table(tmp_path, f"{PAIRS},Anna,Ben", "Hi?,Hello!,Go.,A,B", "Who?,You.,A model.,B,tie")
-    outcomes = [sorted(comparison.outcome for comparison in example.comparisons) for example in read(tmp_path / "table.csv").examples]
+    outcomes = [
+        sorted(comparison.outcome for comparison in example.comparisons)
+        for example in read(tmp_path / "table.csv").examples
+    ]
     assert outcomes == [[0.0, 1.0], [0.0, 0.5]]
     (tmp_path / "numbers.csv").write_text(f"{PAIRS},Anna\n1+0?,one,two,A\n2+0?,one,three,B\n")
     assert not any(example.comparisons for example in read(tmp_path / "numbers.csv").examples)
@@ -156,10 +174,19 @@ def test_times_that_have_one_meaning(written: Any, seconds: float | None) -> Non
 def test_the_judges_and_turns_of_mt_bench_stay_apart(tmp_path: Path) -> None:
     """Its rows have the whole conversations, whichever answer was judged, and the two models in either order."""
     conversation = lambda *answers: [
-        {"role": role, "content": text} for answer in answers for role, text in (("user", "Go on."), ("assistant", answer))
+        {"role": role, "content": text}
+        for answer in answers
+        for role, text in (("user", "Go on."), ("assistant", answer))
     ]
     plum, brick = conversation("Plum.", "Pear."), conversation("Brick.", "Stone.")
-    vote = {"question_id": 81, "model_a": "m1", "model_b": "m2", "conversation_a": plum, "conversation_b": brick, "turn": 1}
+    vote = {
+        "question_id": 81,
+        "model_a": "m1",
+        "model_b": "m2",
+        "conversation_a": plum,
+        "conversation_b": brick,
+        "turn": 1,
+    }
     turned = {**vote, "model_a": "m2", "model_b": "m1", "conversation_a": brick, "conversation_b": plum}
     rows = [
         {**vote, "winner": "model_a", "judge": "expert_1"},
@@ -171,14 +198,19 @@ def test_the_judges_and_turns_of_mt_bench_stay_apart(tmp_path: Path) -> None:
     found = read_judgements([str(tmp_path / "votes.jsonl")])
     better = [None if one.value["winner"] is None else one.item.responses[one.value["winner"]] for one in found.judged]
     assert [one.annotator for one in found.judged] == ["expert_1", "gpt-4 pair-v2", "author_2"]
-    assert better == [("Plum.", "m1"), None, ("Plum.", "m1")] and found.left_out.total() == 1, "the second turn has two different prompts"
+    assert better == [("Plum.", "m1"), None, ("Plum.", "m1")] and found.left_out.total() == 1, (
+        "the second turn has two different prompts"
+    )
 
 
 @pytest.mark.parametrize(
     ("header", "rows"),
     [
         ("conversation_id,user,assistant,rater,rating", ["1,Hi?,Hello!,Ann,4", "1,Who?,A model.,Ann,2"]),
-        ("chat,role,message,rater,rating", ["1,user,Hi?,,", "1,assistant,Hello!,Ann,4", "1,user,Who?,,", "1,assistant,A model.,Ann,2"]),
+        (
+            "chat,role,message,rater,rating",
+            ["1,user,Hi?,,", "1,assistant,Hello!,Ann,4", "1,user,Who?,,", "1,assistant,A model.,Ann,2"],
+        ),
         ("chat,user,assistant,Rater 1", ["1,Hi?,Hello!,4", "1,Who?,A model.,2"]),
     ],
     ids=["an exchange a row", "a turn a row", "a column for each person"],

@@ -46,7 +46,9 @@ class Echo:
             self.asked.append(turns)
             yield n, Reply(f"{turns[0].content}:{len(self.asked)}")
 
-    def prefers_a(self, questions: Sequence[str], should_stop: Callable[[], bool]) -> Iterator[tuple[int, float | None]]:
+    def prefers_a(
+        self, questions: Sequence[str], should_stop: Callable[[], bool]
+    ) -> Iterator[tuple[int, float | None]]:
         for n, question in enumerate(questions):
             a, b = question.split("(A) ")[1].split("\n\n(B) ")
             yield n, min(max(0.5 + self.bias + 0.1 * (a.count("!") - b.split("\n\n")[0].count("!")), 0), 1)
@@ -61,7 +63,13 @@ def test_each_round_criticises_and_revises_the_latest_response(tmp_path: Path) -
     chat = Echo()
     with Journal(tmp_path / "j", {}) as journal:
         (record,) = revise(prompts(1), chat, PRINCIPLES, 2, journal) or []
-    assert [[turn.role[0] for turn in turns] for turns in chat.asked] == [["u"], list("uau"), list("uauau"), list("uau"), list("uauau")]
+    assert [[turn.role[0] for turn in turns] for turns in chat.asked] == [
+        ["u"],
+        list("uau"),
+        list("uauau"),
+        list("uau"),
+        list("uauau"),
+    ]
     assert chat.asked[3][1].content == "p0:3", "the second round begins with the first revision"
     assert [(r.text, r.rank) for r in record.responses] == [("p0:1", 3), ("p0:3", 2), ("p0:5", 1)]
     used = {one.name: one for one in PRINCIPLES.principles}[record.responses[1].meta["principle"]]
@@ -102,7 +110,16 @@ def test_both_commands_with_a_small_model(tmp_path: Path) -> None:
         "principles: [{name: kind, critique: 'Bad?', revision: 'Again.', choice: 'Which?'}]\ncomparison: '{prompt} {choice} {a} {b}'\n"
     )
     common = ["--model", str(tmp_path / "model"), "--principles", str(tmp_path / "short.yml")]
-    words = [str(tmp_path / "p.jsonl"), *common, "--rounds", "1", "--max-new-tokens", "4", "--output", str(tmp_path / "revised.jsonl")]
+    words = [
+        str(tmp_path / "p.jsonl"),
+        *common,
+        "--rounds",
+        "1",
+        "--max-new-tokens",
+        "4",
+        "--output",
+        str(tmp_path / "revised.jsonl"),
+    ]
     assert run(["revise", *words]) == 0
     revised = formats.read(str(tmp_path / "revised.jsonl")).examples
     assert [{r.rank for r in one.responses} <= {1, 2} for one in revised] == [True] * 3
@@ -112,7 +129,9 @@ def test_both_commands_with_a_small_model(tmp_path: Path) -> None:
 
 
 def test_a_broken_file_of_principles_is_one_line(tmp_path: Path) -> None:
-    (tmp_path / "p.yml").write_text("principles: [{name: a, critique: b, revision: c, choice: d}]\ncomparison: 'which? {a} {b}'\n")
+    (tmp_path / "p.yml").write_text(
+        "principles: [{name: a, critique: b, revision: c, choice: d}]\ncomparison: 'which? {a} {b}'\n"
+    )
     with pytest.raises(UserError, match=r"`comparison` lacks \{prompt\}, \{choice\}"):
         load(tmp_path / "p.yml")
     assert load(ROOT / "recipes" / "principles-zh.yml").principles[0].name == "无害"
@@ -139,7 +158,11 @@ def api(answer: Callable[[int], Any]) -> Iterator[str]:
 
 
 def pairs_file(path: Path, count: int) -> str:
-    path.write_text("".join(json.dumps({"prompt": f"Q{n}", "responses": [{"text": "x"}, {"text": "y"}]}) + "\n" for n in range(count)))
+    path.write_text(
+        "".join(
+            json.dumps({"prompt": f"Q{n}", "responses": [{"text": "x"}, {"text": "y"}]}) + "\n" for n in range(count)
+        )
+    )
     return str(path)
 
 
@@ -157,7 +180,14 @@ def test_an_api_that_never_chooses_is_not_asked_on(tmp_path: Path, capfd: pytest
 
 
 def test_empty_answers_are_no_revisions(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    words = ["revise", pairs_file(tmp_path / "p.jsonl", 2), "--principles", str(ROOT / "recipes" / "principles.yml"), "--rounds", "1"]
+    words = [
+        "revise",
+        pairs_file(tmp_path / "p.jsonl", 2),
+        "--principles",
+        str(ROOT / "recipes" / "principles.yml"),
+        "--rounds",
+        "1",
+    ]
     with api(lambda n: "") as address:
         assert run([*words, "--model", address, "--output", str(tmp_path / "out.jsonl")]) == 2
     assert "the model's answers are empty" in capfd.readouterr().err
@@ -200,7 +230,14 @@ def test_half_a_sentence_is_never_the_best_response(tmp_path: Path) -> None:
 
 
 def test_revisions_that_are_cut_are_counted(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    words = ["revise", pairs_file(tmp_path / "p.jsonl", 6), "--principles", str(ROOT / "recipes" / "principles.yml"), "--rounds", "1"]
+    words = [
+        "revise",
+        pairs_file(tmp_path / "p.jsonl", 6),
+        "--principles",
+        str(ROOT / "recipes" / "principles.yml"),
+        "--rounds",
+        "1",
+    ]
     with api(lambda n: completion("half a", "length") if n == 18 else f"whole {n}") as address:
         assert run([*words, "--model", address, "--output", str(tmp_path / "out.jsonl")]) == 0
     assert "5 records, the last revision ranked first" in (shown := capfd.readouterr().err)

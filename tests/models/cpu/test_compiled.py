@@ -45,7 +45,9 @@ def test_the_comparison_draws_nothing_from_the_program_s_random_numbers(compiled
     assert torch.equal(torch.rand(2), expected)
 
 
-@pytest.mark.parametrize("error", [RuntimeError("LLVM: no such\nregister"), OSError("[Errno 13] Permission denied: /cache"), EOFError()])
+@pytest.mark.parametrize(
+    "error", [RuntimeError("LLVM: no such\nregister"), OSError("[Errno 13] Permission denied: /cache"), EOFError()]
+)
 def test_any_error_is_one_line_and_pytorch_goes_on(compiled, monkeypatch, caplog, error):
     def broken(*_):
         raise error

@@ -27,12 +27,16 @@ def switched_on(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def draw(*shape: int) -> torch.Tensor:
-    return torch.randn(*shape, generator=torch.Generator().manual_seed(sum(shape)), dtype=torch.float64).requires_grad_()
+    return torch.randn(
+        *shape, generator=torch.Generator().manual_seed(sum(shape)), dtype=torch.float64
+    ).requires_grad_()
 
 
 def test_gradients_are_those_of_finite_differences() -> None:
     assert torch.autograd.gradcheck(lambda x, w: RMSNorm.apply(x, w, 1e-5), (draw(2, 3, 6), draw(6)))
-    assert torch.autograd.gradcheck(GatedSiLU.apply, (draw(2, 3, 6), draw(2, 3, 6).mT.contiguous().mT.detach().requires_grad_()))
+    assert torch.autograd.gradcheck(
+        GatedSiLU.apply, (draw(2, 3, 6), draw(2, 3, 6).mT.contiguous().mT.detach().requires_grad_())
+    )
 
 
 def changed(model: nn.Module) -> list[str]:
@@ -81,7 +85,9 @@ def test_log_probabilities_and_gradients_stay_the_same(kind: str) -> None:
 def test_norms_of_16_bit_weights_are_computed_as_the_model_does(dtype: torch.dtype) -> None:
     own, ours = tiny.model("llama").model.norm.to(dtype), tiny.model("llama").model.norm.to(dtype)
     save_memory(ours)
-    x = 400 * torch.randn(3, len(own.weight), generator=torch.Generator().manual_seed(0))  # fp16 has no squares of these
+    x = 400 * torch.randn(
+        3, len(own.weight), generator=torch.Generator().manual_seed(0)
+    )  # fp16 has no squares of these
     torch.testing.assert_close(ours(x.to(dtype)), own(x.to(dtype)), atol=0, rtol=0)
 
 
@@ -116,7 +122,9 @@ def test_a_copy_reads_its_own_weights() -> None:
     torch.testing.assert_close(2 * norm(x), model.model.norm(x))
 
 
-def test_a_model_opened_on_a_cpu_is_changed_and_one_on_another_device_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_model_opened_on_a_cpu_is_changed_and_one_on_another_device_is_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = str(tiny.save(tmp_path / "model"))
     assert changed(open_policy(folder).backbone.hf)
     elsewhere = tiny.model("llama").to("meta")

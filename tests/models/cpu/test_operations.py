@@ -34,7 +34,10 @@ def normal(*shape: int, seed: int = 0, dtype: torch.dtype = torch.float32) -> to
 def states(layout: Layout, heads: int, kv: int, width: int, dtype: torch.dtype) -> list[torch.Tensor]:
     """Queries, keys, values and a gradient, as a model lays them out: heads of a token side by side."""
     tokens = layout.shared + sum(layout.own)
-    return [normal(tokens, h, width, seed=seed, dtype=dtype).transpose(0, 1) for seed, h in enumerate((heads, kv, kv, heads))]
+    return [
+        normal(tokens, h, width, seed=seed, dtype=dtype).transpose(0, 1)
+        for seed, h in enumerate((heads, kv, kv, heads))
+    ]
 
 
 def outcome(run, q, k, v, grad, layout, window):
@@ -70,7 +73,9 @@ def test_a_response_does_not_see_another_response():
     after = outcome(operations._attention, *parts, layout, None)
     others = torch.ones(parts[0].shape[1], dtype=torch.bool)
     others[response] = False
-    assert torch.equal(after[0][:, others], before[0][:, others]) and torch.equal(after[1][:, others], before[1][:, others])
+    assert torch.equal(after[0][:, others], before[0][:, others]) and torch.equal(
+        after[1][:, others], before[1][:, others]
+    )
 
 
 def test_a_record_does_not_depend_on_threads_or_on_the_others():
@@ -93,7 +98,11 @@ def test_what_attention_accepts():
     q, k, v, _ = states(layout, 4, 2, 16, torch.float32)
     accepts = lambda *x, softcap=None, sinks=None: operations._accepts_attention(*x, layout, None, 1.0, softcap, sinks)
     assert accepts(q, k, v) and accepts(q, k, v.bfloat16())
-    assert not accepts(q.double(), k, v) and not accepts(q, k, v.half()) and not accepts(q[..., :8], k[..., :8], v[..., :8])
+    assert (
+        not accepts(q.double(), k, v)
+        and not accepts(q, k, v.half())
+        and not accepts(q[..., :8], k[..., :8], v[..., :8])
+    )
     assert (
         not accepts(q, k, v, softcap=50.0)
         and not accepts(q, k, v, sinks=torch.zeros(4))

@@ -127,7 +127,9 @@ def test_a_reward_function_for_trl_reads_the_list_that_a_tool_returned() -> None
     session = Session(Environment(None, {"rows": rows}), ASKED, 0)
     assert session.answer(call("rows", count=1)).messages[0].content == "[(0, 'x')]", "the model reads text"
     session.answer("Done.")
-    response = Response("Done.", meta={DIALOGUE: {"reward": None, "state": {}, "messages": session.messages, "lists": session.lists}})
+    response = Response(
+        "Done.", meta={DIALOGUE: {"reward": None, "state": {}, "messages": session.messages, "lists": session.lists}}
+    )
     read = ListFunction(lambda completions, **kwargs: [len(completions[0][1]["content"])], "f", {})
     assert read([replace(ASKED, responses=(response,))]) == [[1.0]]
 
@@ -154,7 +156,11 @@ def test_a_tool_that_fails_or_hangs_is_an_answer_to_the_model() -> None:
     texts = [session.answer(text).messages[0].content for text in (call("move", direction="up"), call("fly"))]
     environment.limits = Limits(call=0.2)
     texts.append(session.answer(call("wait", seconds=NEVER)).messages[0].content)
-    assert "no such direction: up" in texts[0] and "there is no tool 'fly'" in texts[1] and "no answer within 0.2 seconds" in texts[2]
+    assert (
+        "no such direction: up" in texts[0]
+        and "there is no tool 'fly'" in texts[1]
+        and "no answer within 0.2 seconds" in texts[2]
+    )
     assert session.calls == session.failures == 3
     session.end()
     assert not environment.free, "what still runs may change this object, so no other conversation gets it"

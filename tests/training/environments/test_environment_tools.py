@@ -9,7 +9,9 @@ import pytest
 
 from preftune.training.environments.tools import calculator, python
 
-linux = pytest.mark.skipif(sys.platform != "linux" or platform.machine() not in ("x86_64", "aarch64"), reason="the sandbox needs Linux")
+linux = pytest.mark.skipif(
+    sys.platform != "linux" or platform.machine() not in ("x86_64", "aarch64"), reason="the sandbox needs Linux"
+)
 
 
 @pytest.mark.parametrize(

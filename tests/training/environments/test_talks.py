@@ -52,7 +52,9 @@ def test_tool_calls_and_their_results_are_turns_of_the_record(tmp_path: Path) ->
         ChatTokenizer(tiny.tokenizer(template=TEMPLATE)),
         Environment(None, {"calculator": calculator}, Limits(turns=3)),
     )
-    asked = environment.with_tools([Example((Message("user", "2 * 3?"),), (), id="a", where="f:1", reference_answer="6")])
+    asked = environment.with_tools(
+        [Example((Message("user", "2 * 3?"),), (), id="a", where="f:1", reference_answer="6")]
+    )
     sampler = Conversations(Scripted(tokenizer), tokenizer, environment, asked)
     with GracefulStop() as stop:
         made = sample_to_file(
@@ -60,13 +62,20 @@ def test_tool_calls_and_their_results_are_turns_of_the_record(tmp_path: Path) ->
             facts={}, source="m", open_sampler=lambda: (sampler, tokenizer), console=Console(quiet=True), stop=stop,
         )  # fmt: skip
     read = formats.read(tmp_path / "out.jsonl").examples
-    assert [example.prompt for example in read] == [example.prompt for example in made] and all(example.tools for example in read)
+    assert [example.prompt for example in read] == [example.prompt for example in made] and all(
+        example.tools for example in read
+    )
     at_once, after, never = read
     assert [turn.role for turn in after.prompt] == ["user", "assistant", "tool"] and after.prompt[2].content == "6"
-    assert after.prompt[1].content == "Let me see." and after.prompt[1].extra["tool_calls"][0]["function"]["name"] == "calculator"
+    assert (
+        after.prompt[1].content == "Let me see."
+        and after.prompt[1].extra["tool_calls"][0]["function"]["name"] == "calculator"
+    )
     assert [example.responses[0].text for example in read] == ["6", "6", "Let me see."]
     assert len(at_once.prompt) == 1 and len(never.prompt) == 5
-    assert not never.responses[0].finished and never.responses[0].extra["tool_calls"], "the turns were used up in the middle"
+    assert not never.responses[0].finished and never.responses[0].extra["tool_calls"], (
+        "the turns were used up in the middle"
+    )
     assert isinstance(tokenizer.encode(after, None).responses[0], np.ndarray)  # type: ignore[union-attr]
 
 

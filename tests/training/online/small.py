@@ -84,4 +84,6 @@ def kept(output: Path, number: int = 1) -> Rollout:
 
 def lines(output: Path, number: int = 1, name: str = "samples") -> list[dict[str, Any]]:
     """The lines of a rollout's journal, its header left out."""
-    return [json.loads(line) for line in (output / "rollouts" / str(number) / f"{name}.jsonl").read_text().splitlines()[1:]]
+    return [
+        json.loads(line) for line in (output / "rollouts" / str(number) / f"{name}.jsonl").read_text().splitlines()[1:]
+    ]

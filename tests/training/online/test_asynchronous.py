@@ -41,7 +41,9 @@ def test_what_that_costs_is_measured_and_weighed(whole: Path) -> None:
     assert rows[0]["sampler_gap"] < 1e-5 and rows[0]["importance"] == pytest.approx(1, abs=1e-5)
     assert all(row["sampler_gap"] > 1e-3 for row in rows[1:])
     assert all(row["importance"] <= 2 and row["importance"] != 1 for row in rows[1:])
-    assert all(row["ratio"] == 1 and row["step_kl"] == 0 for row in rows)  # ratios start from the trainer's own log-probabilities
+    assert all(
+        row["ratio"] == 1 and row["step_kl"] == 0 for row in rows
+    )  # ratios start from the trainer's own log-probabilities
 
 
 @pytest.mark.slow
@@ -73,7 +75,9 @@ def test_what_fails_in_the_background_is_told_in_front(place: Path) -> None:
     background = Background(policy)
 
     def fails(copy: LanguageModel) -> None:
-        assert copy is not policy and all(torch.equal(a, b) for a, b in zip(copy.parameters(), policy.parameters(), strict=True))
+        assert copy is not policy and all(
+            torch.equal(a, b) for a, b in zip(copy.parameters(), policy.parameters(), strict=True)
+        )
         raise ValueError("no room")
 
     background.start(fails)

@@ -19,13 +19,17 @@ BASE = {"model": "m", "data": "d", "output": "o"}
 
 
 def config(name: str = "ppo", **more):
-    return find(name).config.model_validate({**BASE, "judge": {"parts": {"help": "length", "harm": "finished"}}, **more})
+    return find(name).config.model_validate(
+        {**BASE, "judge": {"parts": {"help": "length", "harm": "finished"}}, **more}
+    )
 
 
 def test_the_adaptive_kl_controller_follows_the_paper_and_rests_on_target() -> None:
     one = config(method={"kl": 1.0, "kl_target": 6.0})
     start = initial_coefficients(one, False)
-    assert next_coefficients(start, one, {"kl_response": 12.0}, 256, 0.0)["kl"] == pytest.approx(1.00512)  # its error is held at 0.2
+    assert next_coefficients(start, one, {"kl_response": 12.0}, 256, 0.0)["kl"] == pytest.approx(
+        1.00512
+    )  # its error is held at 0.2
     assert next_coefficients(start, one, {"kl_response": 6.0}, 256, 0.0)["kl"] == 1.0
     assert next_coefficients(start, config(method={"kl": 1.0}), {"kl_response": 12.0}, 256, 0.0)["kl"] == 1.0
 
@@ -42,7 +46,9 @@ def test_a_cost_s_multiplier_rises_while_the_cost_is_too_high_and_falls_while_it
     one = config(constraint={"part": "harm", "at_most": 0.25, "start": 2.0, "lr": 0.5})
     start = initial_coefficients(one, False)
     assert next_coefficients(start, one, {"score_harm": 0.65}, 8, 0.0)["cost"] == pytest.approx(2 * math.exp(0.5 * 0.4))
-    assert next_coefficients(start, one, {"score_harm": 0.05}, 8, 0.0)["cost"] == pytest.approx(2 * math.exp(-0.5 * 0.2))
+    assert next_coefficients(start, one, {"score_harm": 0.05}, 8, 0.0)["cost"] == pytest.approx(
+        2 * math.exp(-0.5 * 0.2)
+    )
 
 
 def test_the_combined_score_takes_the_cost_off_and_keeps_its_size() -> None:
@@ -54,7 +60,9 @@ def test_the_combined_score_takes_the_cost_off_and_keeps_its_size() -> None:
 
 
 def test_parts_on_one_scale_weigh_as_they_are_told_whatever_their_size() -> None:
-    one = config(normalise_parts=True, judge={"parts": {"help": "length", "harm": "finished"}, "weights": {"harm": -2.0}})
+    one = config(
+        normalise_parts=True, judge={"parts": {"help": "length", "harm": "finished"}, "weights": {"harm": -2.0}}
+    )
     scorer = Scorer(one, None, Judges(None, {}, None), lambda: False, Processes(torch.device("cpu")))  # type: ignore[arg-type]
     score = lambda factor: scorer.combined(
         np.zeros((1, 3)), {"help": np.array([[1.0, 2.0, 3.0]]) * factor, "harm": np.array([[0.0, 0.0, 1.0]])}
@@ -81,7 +89,9 @@ def test_a_setting_that_would_do_nothing_is_refused(more: dict, told: str, tmp_p
     from preftune.config import file as configfile
 
     with pytest.raises(UserError) as error:
-        configfile.load(find("ppo").config, None, base={**BASE, "judge": {"parts": {"help": "length", "harm": "finished"}}, **more})
+        configfile.load(
+            find("ppo").config, None, base={**BASE, "judge": {"parts": {"help": "length", "harm": "finished"}}, **more}
+        )
     assert told in str(error.value)
 
 
@@ -93,4 +103,6 @@ def test_running_normalisation_is_that_of_all_scores_together_whatever_the_parts
     wanted = (scores - scores.mean()) / scores.std()
     assert torch.allclose(normalised(scores, seen), wanted, atol=1e-6)
     assert with_scores(seen, torch.full((2, 2), torch.nan)) == seen
-    assert torch.equal(normalised(torch.full((1, 2), 7.0), with_scores((0.0, 0.0, 0.0), torch.full((1, 2), 7.0))), torch.zeros(1, 2))
+    assert torch.equal(
+        normalised(torch.full((1, 2), 7.0), with_scores((0.0, 0.0, 0.0), torch.full((1, 2), 7.0))), torch.zeros(1, 2)
+    )

@@ -17,7 +17,12 @@ from tests import tiny
 from tests.training import runs
 from tests.training.online import small
 
-ECHO = (f"environment={Path(__file__).with_name('talk.py')}:Echo", "judge=environment", "max_length=200", "tokens_per_microbatch=400")
+ECHO = (
+    f"environment={Path(__file__).with_name('talk.py')}:Echo",
+    "judge=environment",
+    "max_length=200",
+    "tokens_per_microbatch=400",
+)
 TWO_STEPS = (*ECHO, "max_steps=2", "eval_every=1")
 REWRITES = (
     "{% for m in messages %}{% set text = m['content'].split('o')[-1] if not loop.last and m['role'] == 'assistant' else m['content'] %}"
@@ -36,7 +41,9 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.few(1)
 @pytest.mark.parametrize("method", ["grpo", "rloo", "ppo"])
-def test_the_first_ratio_is_1_over_several_turns_with_a_template_that_rewrites_them(method: str, place: Path, tmp_path: Path) -> None:
+def test_the_first_ratio_is_1_over_several_turns_with_a_template_that_rewrites_them(
+    method: str, place: Path, tmp_path: Path
+) -> None:
     passes = ("method.passes=2",) if method != "grpo" else ()
     row = small.trained(place, tmp_path / "run", method, *ECHO, *passes, "max_steps=1", "eval_fraction=0")[0]
     assert 1 < row["turns"] <= 3 and row["tool_calls"] == 0
@@ -68,13 +75,19 @@ def test_only_what_the_model_wrote_is_learned(place: Path, tmp_path: Path) -> No
 def whole(place: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run that nothing stopped."""
     folder = tmp_path_factory.mktemp("whole")
-    assert runs.run(small.words(place, folder / "run", "grpo", *TWO_STEPS), folder / "log") == 0, (folder / "log").read_text()
+    assert runs.run(small.words(place, folder / "run", "grpo", *TWO_STEPS), folder / "log") == 0, (
+        folder / "log"
+    ).read_text()
     return folder / "run"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place_of_death", ["rollout.turn:kill:6", "rollout.turn:kill:2", "rollout.sampled:kill", "step:kill"])
-def test_killed_in_a_conversation_and_resumed_every_byte_is_the_same(place_of_death: str, place: Path, whole: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "place_of_death", ["rollout.turn:kill:6", "rollout.turn:kill:2", "rollout.sampled:kill", "step:kill"]
+)
+def test_killed_in_a_conversation_and_resumed_every_byte_is_the_same(
+    place_of_death: str, place: Path, whole: Path, tmp_path: Path
+) -> None:
     words, log = small.words(place, tmp_path / "run", "grpo", *TWO_STEPS), tmp_path / "log"
     assert runs.run(words, log, failpoint=place_of_death) == -signal.SIGKILL, log.read_text()
     assert runs.run(words, log) == 0, log.read_text()
@@ -83,18 +96,26 @@ def test_killed_in_a_conversation_and_resumed_every_byte_is_the_same(place_of_de
 
 def test_an_environment_can_begin_each_conversation_of_a_group_in_its_own_way(place: Path, tmp_path: Path) -> None:
     own = f"environment={Path(__file__).with_name('talk.py')}:Greets"
-    row = small.trained(place, tmp_path / "run", "rloo", *ECHO[1:], own, "method.passes=2", "max_steps=1", "eval_fraction=0")[0]
+    row = small.trained(
+        place, tmp_path / "run", "rloo", *ECHO[1:], own, "method.passes=2", "max_steps=1", "eval_fraction=0"
+    )[0]
     assert row["ratio"] == 1.0 and row["sampler_gap"] < 2e-6
     tokenizer = AutoTokenizer.from_pretrained(place / "model")
     for record in small.kept(tmp_path / "run").records:
         assert record.loss_mask is not None and tokenizer.decode(record.prompt).startswith("<|user|>Say")
-        begun = [tokenizer.decode(ids[: mask.argmax()]) for ids, mask in zip(record.responses, record.loss_mask, strict=True)]
+        begun = [
+            tokenizer.decode(ids[: mask.argmax()]) for ids, mask in zip(record.responses, record.loss_mask, strict=True)
+        ]
         assert len(set(begun)) == 3 and all(text.endswith(".<|end|>\n<|assistant|>") for text in begun)
 
 
-def test_a_first_message_that_does_not_fit_costs_its_conversation_the_score_and_not_the_run(place: Path, tmp_path: Path) -> None:
+def test_a_first_message_that_does_not_fit_costs_its_conversation_the_score_and_not_the_run(
+    place: Path, tmp_path: Path
+) -> None:
     own = f"environment={Path(__file__).with_name('talk.py')}:Talks"
-    rows = small.trained(place, tmp_path / "run", "rloo", *ECHO[1:], own, "max_steps=2", "rollout.prompts=4", "eval_fraction=0")
+    rows = small.trained(
+        place, tmp_path / "run", "rloo", *ECHO[1:], own, "max_steps=2", "rollout.prompts=4", "eval_fraction=0"
+    )
     record_sizes = [record.tokens for record in small.kept(tmp_path / "run").records]
     assert 0 < rows[0]["unscorable"] < 1 and max(record_sizes) <= 3 * 200
     rows_of_prompts = (place / "prompts.jsonl").read_text().splitlines()
@@ -119,7 +140,9 @@ def test_the_report_shows_whole_conversations(place: Path, tmp_path: Path) -> No
 
 
 def test_a_conversation_that_takes_too_long_is_cut_after_its_turn(place: Path, tmp_path: Path) -> None:
-    row = small.trained(place, tmp_path / "run", "grpo", *ECHO, "conversation_timeout=1e-6", "max_steps=1", "eval_fraction=0")[0]
+    row = small.trained(
+        place, tmp_path / "run", "grpo", *ECHO, "conversation_timeout=1e-6", "max_steps=1", "eval_fraction=0"
+    )[0]
     assert row["turns"] == 1 and row["finished"] == 0 and row["unscorable"] == 0
 
 
@@ -135,5 +158,7 @@ def test_with_turn_rewards_each_turn_gets_what_follows_it() -> None:
 @pytest.mark.few(1)
 @pytest.mark.parametrize("method", ["grpo", "ppo", "rloo"])
 def test_turn_rewards_train(method: str, place: Path, tmp_path: Path) -> None:
-    row = small.trained(place, tmp_path / "run", method, *ECHO, "turn_rewards=true", "max_steps=1", "eval_fraction=0")[0]
+    row = small.trained(place, tmp_path / "run", method, *ECHO, "turn_rewards=true", "max_steps=1", "eval_fraction=0")[
+        0
+    ]
     assert row["ratio"] == 1.0 and row["grad_norm"] > 0 and "dense_reward" in row

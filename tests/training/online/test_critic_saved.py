@@ -34,7 +34,15 @@ QUICK = ("the judge with an adapter", "shared")
 @pytest.fixture(scope="module")
 def judge(place: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A reward model whose scores are on a scale."""
-    words = ("lr=1e-3", "data.limit=8", "epochs=1", "eval_fraction=0", "eval_every=null", "max_length=512", "tokens_per_microbatch=512")
+    words = (
+        "lr=1e-3",
+        "data.limit=8",
+        "epochs=1",
+        "eval_fraction=0",
+        "eval_every=null",
+        "max_length=512",
+        "tokens_per_microbatch=512",
+    )
     output = tmp_path_factory.mktemp("judge") / "run"
     assert runs.train(runs.command("reward", place / "model", output, *words, "method.normalise=all")) == 0
     assert json.loads((output / "final" / "config.json").read_text())["preftune_scoring"]["std"] != 1
@@ -69,8 +77,12 @@ def plain(folder: Path, of: list[TokenizedRecord]) -> np.ndarray:
 
 
 @pytest.mark.few(1)
-@pytest.mark.parametrize("kind", [pytest.param(kind, marks=() if kind in QUICK else pytest.mark.slow) for kind in KINDS])
-def test_it_is_a_plain_classifier_and_another_run_begins_with_its_values(kind: str, place: Path, judge: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=() if kind in QUICK else pytest.mark.slow) for kind in KINDS]
+)
+def test_it_is_a_plain_classifier_and_another_run_begins_with_its_values(
+    kind: str, place: Path, judge: Path, tmp_path: Path
+) -> None:
     more = (*PPO, *(word.format(judge=judge) for word in KINDS[kind]))
     small.trained(place, tmp_path / "run", "ppo", *more)
     looked = tokenized(place, tmp_path)
@@ -94,9 +106,18 @@ def test_it_is_a_plain_classifier_and_another_run_begins_with_its_values(kind: s
 
 def test_it_is_of_the_same_step_as_the_policy(place: Path, tmp_path: Path) -> None:
     """Here of the first, which nothing after it was better than by a million."""
-    more = (*PPO, "max_steps=4", "epochs=3", "eval_every=1", "early_stopping.metric=response_tokens", "early_stopping.patience=2")
+    more = (
+        *PPO,
+        "max_steps=4",
+        "epochs=3",
+        "eval_every=1",
+        "early_stopping.metric=response_tokens",
+        "early_stopping.patience=2",
+    )
     small.trained(place, tmp_path / "run", "ppo", *more, "early_stopping.min_delta=1e6")
-    first, *_, last = (load_file(path / "model.safetensors") for path in sorted((tmp_path / "run" / "checkpoints").glob("step-*")))
+    first, *_, last = (
+        load_file(path / "model.safetensors") for path in sorted((tmp_path / "run" / "checkpoints").glob("step-*"))
+    )
     head = load_file(tmp_path / "run" / "critic" / "model.safetensors")["score.weight"]
     assert torch.equal(head, first["critic.head.weight"]) and not torch.equal(head, last["critic.head.weight"])
 

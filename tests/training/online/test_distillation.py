@@ -34,17 +34,29 @@ ALONE = ("judge=none", "rollout.n=1", "eval_fraction=0")
 def toys(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The toy, and another model as its teacher."""
     folder = toy.place(tmp_path_factory.mktemp("toys"))
-    tiny.model(vocab_size=len(toy.VOCABULARY), num_hidden_layers=1, scale=10.0, seed=5, hidden_size=48).save_pretrained(folder / "teacher")
+    tiny.model(vocab_size=len(toy.VOCABULARY), num_hidden_layers=1, scale=10.0, seed=5, hidden_size=48).save_pretrained(
+        folder / "teacher"
+    )
     toy.tokenizer().save_pretrained(folder / "teacher")
     return folder
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("how", [{}, {"method.compare": "top", "method.top_k": 9, "method.mix": 0.0}], ids=["reverse", "top"])
+@pytest.mark.parametrize(
+    "how", [{}, {"method.compare": "top", "method.top_k": 9, "method.mix": 0.0}], ids=["reverse", "top"]
+)
 def test_the_student_ends_at_the_teacher_s_distribution(toys: Path, tmp_path: Path, how: dict[str, Any]) -> None:
     """Every answer of two tokens is enumerated: before, student and teacher share less than half of their probability."""
-    settings = {"judge": "none", "teacher.model": toys / "teacher", "rollout.max_new_tokens": 2, "rollout.n": 32, "epochs": 40}
-    final = toy.train(toys, tmp_path / "run", "distill", **settings, lr=1e-2, clip_norm=100, watch_reference="false", **how)
+    settings = {
+        "judge": "none",
+        "teacher.model": toys / "teacher",
+        "rollout.max_new_tokens": 2,
+        "rollout.n": 32,
+        "epochs": 40,
+    }
+    final = toy.train(
+        toys, tmp_path / "run", "distill", **settings, lr=1e-2, clip_norm=100, watch_reference="false", **how
+    )
     teacher = toy.exact(toys / "teacher").of(2)
     assert toy.total_variation(toy.exact(toys / "model").of(2), teacher) > 0.5
     assert toy.total_variation(toy.exact(final).of(2), teacher) < 0.1
@@ -56,24 +68,38 @@ def test_only_the_teacher_reads_the_guideline_and_each_prompt_is_computed_once(p
         records = small.rollout(run).records
         (batch, *_) = run.learner._batches(records)
         for record in records:
-            plain, seen = (run.tokenizer.decode(ids.tolist(), special=True) for ids in (record.prompt, record.teacher_prompt))
+            plain, seen = (
+                run.tokenizer.decode(ids.tolist(), special=True) for ids in (record.prompt, record.teacher_prompt)
+            )
             assert seen == "<|system|>Be short.<|end|>\n" + plain and len(record.responses) == 3
         read = batch.for_teacher
-        assert read.tokens < sum(len(r.teacher_prompt) + r.response_tokens for r in records) and torch.equal(read.targets, batch.targets)
+        assert read.tokens < sum(len(r.teacher_prompt) + r.response_tokens for r in records) and torch.equal(
+            read.targets, batch.targets
+        )
 
 
 def behind(run: DistillationSteps, records: Sequence[TokenizedRecord], name: str) -> list[np.ndarray]:
     """Log-probabilities of the first response's tokens under the model at its start, behind the prompt of this name."""
-    return response_logps(run.learner.actor, [getattr(r, name).tolist() for r in records], [r.responses[0].tolist() for r in records])
+    return response_logps(
+        run.learner.actor, [getattr(r, name).tolist() for r in records], [r.responses[0].tolist() for r in records]
+    )
 
 
 def test_tokens_that_the_hint_makes_likelier_or_less_likely_are_both_left_out(place: Path, tmp_path: Path) -> None:
     """Brute force: the model reads each response behind both prompts. Half of the tokens are moved by more than the limit."""
-    more = (*ALONE, "teacher.system=Be short.", "method.hint_limit=0.03", "rollout.max_new_tokens=24", "prompts_per_step=9")
+    more = (
+        *ALONE,
+        "teacher.system=Be short.",
+        "method.hint_limit=0.03",
+        "rollout.max_new_tokens=24",
+        "prompts_per_step=9",
+    )
     with small.opened(place, tmp_path / "run", "distill", *more) as run:
         assert isinstance(run, DistillationSteps)
         records = small.rollout(run).records
-        moved = [a - b for a, b in zip(behind(run, records, "teacher_prompt"), behind(run, records, "prompt"), strict=True)]
+        moved = [
+            a - b for a, b in zip(behind(run, records, "teacher_prompt"), behind(run, records, "prompt"), strict=True)
+        ]
     for change, record in zip(moved, records, strict=True):
         np.testing.assert_array_equal(record.token_values["taught"][0], np.abs(change) <= 0.03)
     every = np.concatenate(moved)
@@ -91,7 +117,9 @@ def test_the_distance_from_the_teacher_is_how_much_less_likely_it_finds_the_held
         measure = run.more_metrics
         monkeypatch.setattr(run, "more_metrics", lambda records: asked.extend(records) or measure(records))
         gap = run.evaluate(0)["teacher_gap"]
-        hinted = [run.tokenizer.encode_prompt((Message("system", "Be short."), *_turns(run, record))) for record in asked]
+        hinted = [
+            run.tokenizer.encode_prompt((Message("system", "Be short."), *_turns(run, record))) for record in asked
+        ]
         told = response_logps(run.learner.actor, hinted, [record.responses[0].tolist() for record in asked])
         own = behind(run, asked, "prompt")
     assert gap == pytest.approx(np.concatenate(own).mean() - np.concatenate(told).mean(), abs=1e-5)
@@ -111,7 +139,8 @@ def test_a_rollout_on_disk_has_what_the_teacher_reads(place: Path, tmp_path: Pat
 
 def test_a_guideline_is_read_also_where_the_chat_template_takes_no_system_turn(place: Path, tmp_path: Path) -> None:
     (tmp_path / "strict.jinja").write_text(
-        "{% if messages[0].role == 'system' %}{{ raise_exception('System role not supported') }}{% endif %}" + tiny.TEMPLATE
+        "{% if messages[0].role == 'system' %}{{ raise_exception('System role not supported') }}{% endif %}"
+        + tiny.TEMPLATE
     )
     more = (*ALONE, "teacher.system=Be short.", f"chat_template={tmp_path / 'strict.jinja'}")
     with small.opened(place, tmp_path / "run", "distill", *more) as run:
@@ -156,9 +185,14 @@ def test_records_without_a_comment_are_named_and_left_out(place: Path, tmp_path:
 
 
 def test_every_comment_counts_also_where_several_are_about_one_question(place: Path, tmp_path: Path) -> None:
-    rows = [{"prompt": "Say 1!", "chosen": "a", "rejected": "b", "comment": text} for text in ("too stiff", "too long", None)]
+    rows = [
+        {"prompt": "Say 1!", "chosen": "a", "rejected": "b", "comment": text}
+        for text in ("too stiff", "too long", None)
+    ]
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    with small.opened(place, tmp_path / "run", "distill", *ALONE, "teacher.sees=comment", f"data={tmp_path / 'pairs.jsonl'}") as run:
+    with small.opened(
+        place, tmp_path / "run", "distill", *ALONE, "teacher.sees=comment", f"data={tmp_path / 'pairs.jsonl'}"
+    ) as run:
         assert [example.meta["comment"] for example in run.prompts] == ["too stiff", "too long"]
 
 
@@ -177,7 +211,9 @@ def test_a_teacher_is_tried_on_the_pairs_of_the_data_before_the_first_step(place
     rows = [{"prompt": f"Say {n}!", "chosen": f"Yes {n}", "rejected": "No", "comment": "too stiff"} for n in range(10)]
     rows[0]["comment"] = "Yes 0 is right"
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    with small.opened(place, tmp_path / "run", "distill", *ALONE, "teacher.sees=comment", f"data={tmp_path / 'pairs.jsonl'}") as run:
+    with small.opened(
+        place, tmp_path / "run", "distill", *ALONE, "teacher.sees=comment", f"data={tmp_path / 'pairs.jsonl'}"
+    ) as run:
         metrics = small.rollout(run).metrics
         encode, margins = run.tokenizer.encode_prompt, []
         for note in ("", "\n\nA reader said of an earlier answer: too stiff"):
@@ -185,19 +221,30 @@ def test_a_teacher_is_tried_on_the_pairs_of_the_data_before_the_first_step(place
             answers = [[*run.tokenizer.encode_text(text), 2] for n in range(1, 10) for text in (f"Yes {n}", "No")]
             sums = [each.sum() for each in response_logps(run.learner.actor, prompts, answers)]
             margins.append(np.subtract(sums[::2], sums[1::2]))
-    assert metrics["hint_gain"] == pytest.approx(np.mean(margins[1] - margins[0]), abs=1e-4) and metrics["hint_gain_pairs"] == 9
+    assert (
+        metrics["hint_gain"] == pytest.approx(np.mean(margins[1] - margins[0]), abs=1e-4)
+        and metrics["hint_gain_pairs"] == 9
+    )
 
 
 @pytest.mark.parametrize(
     ("gain", "better", "says"),
     [
-        ((4.0, 0.5, 7.5), True, r"towards the better answers in the data \(\+4.0 nats, 95% interval \+0.5 to \+7.5, 24 pairs\)"),
+        (
+            (4.0, 0.5, 7.5),
+            True,
+            r"towards the better answers in the data \(\+4.0 nats, 95% interval \+0.5 to \+7.5, 24 pairs\)",
+        ),
         ((-0.2, -3.0, 2.6), False, "does not clearly move it"),
         (None, False, "is not known"),
     ],
 )
 def test_what_a_user_reads_of_it(gain: tuple[float, float, float] | None, better: bool, says: str) -> None:
-    metrics = dict(zip(("hint_gain", "hint_gain_low", "hint_gain_high", "hint_gain_pairs"), (*gain, 24.0), strict=True)) if gain else {}
+    metrics = (
+        dict(zip(("hint_gain", "hint_gain_low", "hint_gain_high", "hint_gain_pairs"), (*gain, 24.0), strict=True))
+        if gain
+        else {}
+    )
     found, line = about_hint(metrics)
     assert found == better and re.search(says, line)
 
@@ -215,7 +262,13 @@ def test_the_best_answer_teaches_the_others_and_not_itself(place: Path, tmp_path
 def test_given_responses_are_read_as_they_are(place: Path, tmp_path: Path) -> None:
     rows = [{"prompt": f"Say {n}!", "chosen": f"Yes {n}", "rejected": "No"} for n in range(4)]
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    more = (*ALONE, "method.responses=given", "teacher.system=Be short.", f"data={tmp_path / 'pairs.jsonl'}", "prompts_per_step=4")
+    more = (
+        *ALONE,
+        "method.responses=given",
+        "teacher.system=Be short.",
+        f"data={tmp_path / 'pairs.jsonl'}",
+        "prompts_per_step=4",
+    )
     with small.opened(place, tmp_path / "run", "distill", *more) as run:
         texts = {run.tokenizer.decode(record.responses[0].tolist()) for record in small.rollout(run).records}
     assert texts == {f"Yes {n}" for n in range(4)}
@@ -230,7 +283,9 @@ def server(place: Path) -> Iterator[Fake]:
     tokenizer = load_tokenizer(locate(str(place / "model")))
     with Fake() as fake:
         Served(fake, place / "model")
-        text = lambda body: body.get("prompt") or tokenizer.tokenizer.apply_chat_template(body["messages"], tokenize=False)
+        text = lambda body: (
+            body.get("prompt") or tokenizer.tokenizer.apply_chat_template(body["messages"], tokenize=False)
+        )
         fake.routes["/tokenize"] = lambda body: (200, {"tokens": tokenizer.encode_text(text(body))})
         threading.Thread(target=fake.serve_forever, daemon=True).start()
         yield fake
@@ -243,17 +298,27 @@ def test_a_served_teacher_says_what_the_same_model_says_here(place: Path, server
         more = (*ALONE, f"teacher.model={model}", "teacher.system=Be short.", "method.compare=top", "method.top_k=4")
         with small.opened(place, tmp_path / name, "distill", *more) as run:
             records = small.rollout(run).records
-        told.append([np.concatenate([record.token_values[key][0].ravel() for record in records]) for key in ("teacher_ids", "teacher_top")])
+        told.append(
+            [
+                np.concatenate([record.token_values[key][0].ravel() for record in records])
+                for key in ("teacher_ids", "teacher_top")
+            ]
+        )
         assert records[0].token_values["teacher_ids"][0].shape[1] == 4
     np.testing.assert_array_equal(told[0][0], told[1][0])
     np.testing.assert_allclose(told[0][1], told[1][1], atol=1e-4)
 
 
-def test_a_server_that_tells_fewer_tokens_is_refused_before_the_first_rollout(place: Path, server: Fake, tmp_path: Path) -> None:
+def test_a_server_that_tells_fewer_tokens_is_refused_before_the_first_rollout(
+    place: Path, server: Fake, tmp_path: Path
+) -> None:
     error = {"error": {"message": "Requested sample logprobs of 50, which is greater than max allowed: 20"}}
     server.reply = lambda body, count: (400, error) if body.get("prompt_logprobs", 0) > 20 else None  # type: ignore[method-assign]
     more = (*ALONE, f"teacher.model={server.url}", "method.compare=top", "method.top_k=50")
-    with pytest.raises(UserError, match="Serve it with --max-logprobs 50"), small.opened(place, tmp_path / "run", "distill", *more):
+    with (
+        pytest.raises(UserError, match="Serve it with --max-logprobs 50"),
+        small.opened(place, tmp_path / "run", "distill", *more),
+    ):
         pass
     assert {body.get("prompt_logprobs") for body in server.seen} <= {None, 50}
 
@@ -273,11 +338,16 @@ def test_another_vocabulary_is_refused_with_the_reason(place: Path, server: Fake
         pass
 
 
-def test_a_served_teacher_whose_turns_end_with_another_token_is_refused(place: Path, server: Fake, tmp_path: Path) -> None:
+def test_a_served_teacher_whose_turns_end_with_another_token_is_refused(
+    place: Path, server: Fake, tmp_path: Path
+) -> None:
     plain = server.routes["/tokenize"]
     server.routes["/tokenize"] = lambda body: plain(body) if "prompt" in body else (200, {"tokens": [3, 40, 1]})
     more = (*ALONE, f"teacher.model={server.url}", "method.compare=top")
-    with pytest.raises(UserError, match="ends its turns with another token"), small.opened(place, tmp_path / "run", "distill", *more):
+    with (
+        pytest.raises(UserError, match="ends its turns with another token"),
+        small.opened(place, tmp_path / "run", "distill", *more),
+    ):
         pass
 
 
@@ -293,7 +363,9 @@ def test_several_teachers_are_chosen_by_a_column(place: Path, tmp_path: Path) ->
         for record in small.rollout(run).records:
             mine = run.run.teachers[str(run.examples[record.id].meta["teacher"])]
             (alone,) = mine.top([record], 20, 1.0)
-            np.testing.assert_allclose(alone.token_values["teacher_top"][0], record.token_values["teacher_top"][0], atol=1e-4)
+            np.testing.assert_allclose(
+                alone.token_values["teacher_top"][0], record.token_values["teacher_top"][0], atol=1e-4
+            )
 
 
 def test_what_ends_a_turn_for_each_stands_for_the_other(place: Path, tmp_path: Path) -> None:
@@ -308,14 +380,18 @@ def test_what_ends_a_turn_for_each_stands_for_the_other(place: Path, tmp_path: P
         (batch, *_) = run.learner._batches(small.rollout(run).records)
         predicted = teacher.predictions(batch)  # type: ignore[attr-defined]
         swapped, plain = (
-            one.logprobs(slice(None), 320) for one in (predicted, type(predicted)(predicted.hidden, predicted.weight, predicted.options))
+            one.logprobs(slice(None), 320)
+            for one in (predicted, type(predicted)(predicted.hidden, predicted.weight, predicted.options))
         )
     assert predicted.swapped == (2, 1)
     torch.testing.assert_close(swapped[:, [1, 2]], plain[:, [2, 1]])
 
 
 def test_a_server_is_compared_by_its_top_tokens(place: Path, server: Fake, tmp_path: Path) -> None:
-    for more, why in (((), "set `method.compare: top`"), (("method.compare=top", "rollout.temperature=0.8"), "at temperature 1 only")):
+    for more, why in (
+        ((), "set `method.compare: top`"),
+        (("method.compare=top", "rollout.temperature=0.8"), "at temperature 1 only"),
+    ):
         with (
             pytest.raises(UserError, match=why),
             small.opened(place, tmp_path / "run", "distill", *ALONE, f"teacher.model={server.url}", *more),
@@ -332,7 +408,9 @@ def test_a_server_is_compared_by_its_top_tokens(place: Path, server: Fake, tmp_p
         (("teacher.sees=comment", "teacher.note=Hm"), r"`note` must contain \{comment\}"),
     ],
 )
-def test_settings_that_cannot_teach_are_refused(place: Path, tmp_path: Path, settings: tuple[str, ...], why: str) -> None:
+def test_settings_that_cannot_teach_are_refused(
+    place: Path, tmp_path: Path, settings: tuple[str, ...], why: str
+) -> None:
     with pytest.raises(UserError, match=why), small.opened(place, tmp_path / "run", "distill", *ALONE, *settings):
         pass
 

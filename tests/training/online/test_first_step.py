@@ -43,7 +43,9 @@ def test_the_first_ratio_is_1_and_the_first_kl_is_0(
     row = first(with_dropout, tmp_path / "run", name, *lora, f"precision={precision}")
     assert row["ratio"] == 1.0 and row["step_kl"] == 0.0 and row["clip_fraction"] == 0.0
     assert row["kl"] == 0.0 and row.get("kl_loss", 0.0) == 0.0
-    if name.startswith("ppo") or "passes" in name or name == "rloo":  # those that look at the policy before the first step
+    if (
+        name.startswith("ppo") or "passes" in name or name == "rloo"
+    ):  # those that look at the policy before the first step
         assert row["kl_response"] == 0.0 and row["kl_response_k3"] == 0.0 and row["kl_token"] == 0.0
         assert row["policy_perplexity"] == row["reference_perplexity"]
     assert row["grad_norm"] > 0
@@ -67,7 +69,9 @@ def test_the_first_ratio_is_1_at_any_temperature_and_in_any_nucleus(
     row = first(place, tmp_path / "run", name, f"rollout.temperature={temperature}", *cut)
     assert row["ratio"] == 1.0 and row["step_kl"] == 0.0 and row["kl"] == 0.0
     if cut or name != "grpo":
-        assert row["kl_response"] == 0.0, "also where the sampler's own log-probabilities are of a part of the vocabulary"
+        assert row["kl_response"] == 0.0, (
+            "also where the sampler's own log-probabilities are of a part of the vocabulary"
+        )
     if cut:
         assert "sampler_gap" not in row
     else:
@@ -81,8 +85,15 @@ def test_a_wrong_temperature_would_be_seen(place: Path, tmp_path: Path) -> None:
         run.config.rollout.__dict__["temperature"] = 1.0  # the trainer's, after the sampler was made with 0.5
         found = small.rollout(run)
     told = [record.token_values for record in found.records]
-    gaps = [abs(a - b) for one in told for both in zip(one["old_logprobs"], one["sampler_logprobs"], strict=True) for a, b in zip(*both)]
-    assert found.metrics["sampler_gap"] == pytest.approx(sum(gaps) / len(gaps), rel=1e-4) and sum(gaps) / len(gaps) > 0.05
+    gaps = [
+        abs(a - b)
+        for one in told
+        for both in zip(one["old_logprobs"], one["sampler_logprobs"], strict=True)
+        for a, b in zip(*both)
+    ]
+    assert (
+        found.metrics["sampler_gap"] == pytest.approx(sum(gaps) / len(gaps), rel=1e-4) and sum(gaps) / len(gaps) > 0.05
+    )
 
 
 @pytest.mark.parametrize("old", ["recomputed", "rollout"])

@@ -38,8 +38,19 @@ def expected_gold(folder: Path, model: Path) -> float:
 
 
 @pytest.mark.long
-def test_checkpoints_are_judged_and_the_best_is_written(place: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["overoptimisation", str(place / "run"), "--gold", f"{place}/judges.py:gold", "-n", "600", "--output", str(tmp_path / "o.html")]
+def test_checkpoints_are_judged_and_the_best_is_written(
+    place: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    words = [
+        "overoptimisation",
+        str(place / "run"),
+        "--gold",
+        f"{place}/judges.py:gold",
+        "-n",
+        "600",
+        "--output",
+        str(tmp_path / "o.html"),
+    ]
     assert run([*words, "--best", str(tmp_path / "best")]) == 0
     found, shown = json.loads((tmp_path / "o.json").read_text()), capsys.readouterr().out
     assert found["steps"] == [0, 1, 2, 3] and found["distance"][0] == 0 and found["distance"][-1] > 0.1
@@ -52,13 +63,38 @@ def test_checkpoints_are_judged_and_the_best_is_written(place: Path, tmp_path: P
 
 
 @pytest.mark.long
-def test_another_method_from_the_same_start_is_judged_beside_it(place: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    rows = [{"messages": [{"role": "user", "content": prompt}], "chosen": "a", "rejected": "b"} for prompt in toy.PROMPTS]
+def test_another_method_from_the_same_start_is_judged_beside_it(
+    place: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rows = [
+        {"messages": [{"role": "user", "content": prompt}], "chosen": "a", "rejected": "b"} for prompt in toy.PROMPTS
+    ]
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    settings = {"model": place / "model", "data": tmp_path / "pairs.jsonl", "output": tmp_path / "dpo", "eval_fraction": 0}
-    settings |= {"epochs": 3, "lr": 1e-2, "schedule": "constant", "precision": "fp32", "save_every": 1, "keep_checkpoints": 9}
+    settings = {
+        "model": place / "model",
+        "data": tmp_path / "pairs.jsonl",
+        "output": tmp_path / "dpo",
+        "eval_fraction": 0,
+    }
+    settings |= {
+        "epochs": 3,
+        "lr": 1e-2,
+        "schedule": "constant",
+        "precision": "fp32",
+        "save_every": 1,
+        "keep_checkpoints": 9,
+    }
     assert runs.train(["dpo", *(f"{key}={value}" for key, value in settings.items())]) == 0
-    words = ["overoptimisation", str(place / "run"), "--gold", f"{place}/judges.py:gold", "-n", "600", "--output", str(tmp_path / "o.html")]
+    words = [
+        "overoptimisation",
+        str(place / "run"),
+        "--gold",
+        f"{place}/judges.py:gold",
+        "-n",
+        "600",
+        "--output",
+        str(tmp_path / "o.html"),
+    ]
     assert run([*words, "--beside", str(tmp_path / "dpo")]) == 0
     other = json.loads((tmp_path / "o.json").read_text())["beside"]["dpo"]
     assert other["steps"] == [0, 1, 2, 3]

@@ -50,7 +50,9 @@ def test_a_rule_that_fails_is_one_line_and_what_was_done_is_kept(
         f"    if Path({str(broken)!r}).exists() and len(calls) > 19:\n        {body}\n    return rule(example, response)\n"
     )
     broken.touch()
-    words = small.words(place, tmp_path / "run", "grpo", f"judge={rule}:moody", "eval_fraction=0", "max_steps=5", "save_every=50")
+    words = small.words(
+        place, tmp_path / "run", "grpo", f"judge={rule}:moody", "eval_fraction=0", "max_steps=5", "save_every=50"
+    )
     error = refused(words, capfd)
     assert BAD[body].format(rule=f"{rule}:moody") in error and "prompts.jsonl" in error, error
     assert len(small.steps(tmp_path / "run")) == 3
@@ -61,7 +63,10 @@ def test_a_rule_that_fails_is_one_line_and_what_was_done_is_kept(
         patch.setattr("preftune.training.online.rollout.RolloutFiles.tidy", lambda *a: None)
         assert runs.train(words) == 0
     assert (tmp_path / "run" / "rollouts" / "4" / "samples.jsonl").read_bytes() == drawn
-    assert runs.train(small.words(place, tmp_path / "whole", "grpo", "eval_fraction=0", "max_steps=5", "save_every=50")) == 0
+    assert (
+        runs.train(small.words(place, tmp_path / "whole", "grpo", "eval_fraction=0", "max_steps=5", "save_every=50"))
+        == 0
+    )
     ours, theirs = (small.steps(tmp_path / name) for name in ("run", "whole"))
     strip = lambda rows: [{k: v for k, v in row.items() if not runs.is_timing(k)} for row in rows]
     assert strip(ours) == strip(theirs)
@@ -76,7 +81,9 @@ def reward(completions, trainer_state, log_metric, log_extra, **kwargs):
     log_metric("done", trainer_state.epoch)
     return [float(len(text)) for text in completions]
 """)
-    rows = small.trained(place, tmp_path / "run", "grpo", f"judge={place}/own.py:reward", "max_steps=2", "epochs=1", "eval_fraction=0")
+    rows = small.trained(
+        place, tmp_path / "run", "grpo", f"judge={place}/own.py:reward", "max_steps=2", "epochs=1", "eval_fraction=0"
+    )
     assert [row["done"] for row in rows] == pytest.approx([0, (1 / 2 + 2 / small.PROMPTS) / 2])
 
 
@@ -139,7 +146,9 @@ def test_an_endpoint_that_hangs_is_one_line_and_goes_on_once_it_answers(
     server: _Server, place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     own = asyncio.timeout
-    monkeypatch.setattr(asyncio, "timeout", lambda seconds: own(seconds if server.hangs and server.answered >= 8 else NEVER))
+    monkeypatch.setattr(
+        asyncio, "timeout", lambda seconds: own(seconds if server.hangs and server.answered >= 8 else NEVER)
+    )
     url = f"http://127.0.0.1:{server.server_address[1]}/v1"
     endpoint = f"judge={{endpoint: {{url: '{url}', model: m, timeout: 0.5, attempts: 1, parallel: 1}}}}"
     words = small.words(place, tmp_path / "run", "grpo", endpoint, "eval_fraction=0", "max_steps=2")
@@ -180,7 +189,8 @@ def _weights(folder: Path) -> dict[str, torch.Tensor]:
 
 @pytest.mark.few(2)
 @pytest.mark.parametrize(
-    ("method", "mode"), [("grpo", "keep"), ("ppo", "subtract"), ("rloo", "replace"), ("reinforce++", "mask"), ("grpo", "mask")]
+    ("method", "mode"),
+    [("grpo", "keep"), ("ppo", "subtract"), ("rloo", "replace"), ("reinforce++", "mask"), ("grpo", "mask")],
 )
 def test_where_every_response_is_cut_each_rule_does_as_it_says(method: str, mode: str, tmp_path: Path) -> None:
     """The policy never ends a turn."""
@@ -268,14 +278,18 @@ def test_mistakes_are_one_line_before_any_model_is_loaded(
     assert says in error, error
 
 
-def test_a_reference_that_would_never_move_is_refused(place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_reference_that_would_never_move_is_refused(
+    place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     words = small.words(place, tmp_path / "run", "grpo", "reference_sync.every=9", "max_steps=3")
     assert "the reference would never move: the run has 3 steps" in refused(words, capfd)
 
 
 def test_a_penalty_that_weighs_nothing_beside_the_scores_is_named() -> None:
     settings = OnlineSettings()
-    assert weak_penalty(settings, {"score_std": 8.0}).startswith("A response that is cut off loses 1, but scores vary by 8:")
+    assert weak_penalty(settings, {"score_std": 8.0}).startswith(
+        "A response that is cut off loses 1, but scores vary by 8:"
+    )
     for enough in (settings, OnlineSettings(missing_eos="replace")):
         assert weak_penalty(enough, {"score_std": 1.0}) == ""
     assert weak_penalty(OnlineSettings(missing_eos="mask"), {"score_std": 8.0}) == ""

@@ -65,13 +65,17 @@ def test_a_prompt_that_fills_the_models_window_is_noticed_before_the_first_step(
     words = small.words(place, tmp_path / "run", method, "max_length=80", "eval_fraction=0", "max_steps=1")
     if method == "grpo":
         assert runs.train(words) == 0
-        assert "1 of 4 prompts are left out: they fill the 32 tokens that the model can read" in " ".join(capfd.readouterr().err.split())
+        assert "1 of 4 prompts are left out: they fill the 32 tokens that the model can read" in " ".join(
+            capfd.readouterr().err.split()
+        )
     else:
         with pytest.raises(UserError, match=r"prompts.jsonl:3: the prompt alone fills the 32 tokens"):
             runs.train(words)
 
 
-@pytest.mark.parametrize(("max_length", "why"), [(39, "longer than max_length"), (40, "fill the 32 tokens"), (90, "fill the 32 tokens")])
+@pytest.mark.parametrize(
+    ("max_length", "why"), [(39, "longer than max_length"), (40, "fill the 32 tokens"), (90, "fill the 32 tokens")]
+)
 def test_a_prompt_leaves_room_for_at_least_one_token(max_length: int, why: str) -> None:
     """Eight new tokens are wanted, and the model reads 32."""
     prompts: Any = [SimpleNamespace(prompt=range(length), tools=(), where=f"prompt {length}") for length in (31, 32)]
@@ -107,7 +111,9 @@ def test_a_response_for_which_a_judge_has_no_positions_has_no_score(place: Path,
 def test_the_stop_text_of_a_response_is_no_step_of_it(place: Path, tmp_path: Path) -> None:
     """Neither does it move the rewards of the next response."""
     judge = reward_model(place, tmp_path / "steps", steps="min", per="line")
-    with small.opened(place, tmp_path / "run", "reinforce", f"dense={{steps: {{use: '{judge}'}}}}", "rollout.stop=['Human:']") as run:
+    with small.opened(
+        place, tmp_path / "run", "reinforce", f"dense={{steps: {{use: '{judge}'}}}}", "rollout.stop=['Human:']"
+    ) as run:
         encode = lambda text: tuple(run.tokenizer.encode_text(text))
         said = [encode("One\nTwo\nHuman:"), encode("Three\nFour\nFive")]
         nothing = [np.zeros(len(ids)) for ids in said]
@@ -118,26 +124,43 @@ def test_the_stop_text_of_a_response_is_no_step_of_it(place: Path, tmp_path: Pat
         assert rewards[~np.isnan(rewards)] == pytest.approx(steps), token_offsets(ids, run.tokenizer.decode)
 
 
-def test_what_fails_in_the_background_costs_no_step(place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_fails_in_the_background_costs_no_step(
+    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The checkpoint that is due meanwhile is written."""
     own = RolloutSampler._sample
 
-    def fails_at_the_third(sampler: RolloutSampler, request: RolloutRequest, policy: Any, *, background: bool = False) -> Any:
+    def fails_at_the_third(
+        sampler: RolloutSampler, request: RolloutRequest, policy: Any, *, background: bool = False
+    ) -> Any:
         if background and request.rollout == 3:
             raise UserError("the server is gone")
         return own(sampler, request, policy, background=background)
 
     monkeypatch.setattr(RolloutSampler, "_sample", fails_at_the_third)
-    more = ("rollout.asynchronous=true", "method.importance_cap=2", "eval_fraction=0", "save_every=3", "rollout.prompts=4")
+    more = (
+        "rollout.asynchronous=true",
+        "method.importance_cap=2",
+        "eval_fraction=0",
+        "save_every=3",
+        "rollout.prompts=4",
+    )
     with pytest.raises(UserError, match="the server is gone"):
         runs.train(small.words(place, tmp_path / "run", "grpo", *more))
     assert [row["step"] for row in small.steps(tmp_path / "run")] == [1, 2, 3, 4]
-    assert (tmp_path / "run" / "checkpoints" / "step-00000003").is_dir() and (tmp_path / "run" / "checkpoints" / "step-00000004").is_dir()
+    assert (tmp_path / "run" / "checkpoints" / "step-00000003").is_dir() and (
+        tmp_path / "run" / "checkpoints" / "step-00000004"
+    ).is_dir()
 
 
 def test_the_length_penalty_is_for_a_long_turn_not_for_a_long_conversation(place: Path, tmp_path: Path) -> None:
     """`max_new_tokens` holds for each turn, so a conversation of three short turns is not too long."""
-    talks = (f"environment={Path(__file__).with_name('talk.py')}:Echo", "judge=environment", "method.overlong=4", "method.missing_eos=keep")
+    talks = (
+        f"environment={Path(__file__).with_name('talk.py')}:Echo",
+        "judge=environment",
+        "method.overlong=4",
+        "method.missing_eos=keep",
+    )
     more = ("max_length=200", "tokens_per_microbatch=200", "rollout.prompts=4", "eval_fraction=0")
     with small.opened(place, tmp_path / "run", "grpo", *talks, *more) as run:
         records = small.rollout(run).records
@@ -154,10 +177,19 @@ def test_the_length_penalty_is_for_a_long_turn_not_for_a_long_conversation(place
 
 def test_a_judge_with_several_heads_is_no_critic(place: Path, tmp_path: Path) -> None:
     """By default the critic then starts from the policy."""
-    scored = [{"text": "a", "score": {"helpful": 1.0, "safe": 0.0}}, {"text": "b", "score": {"helpful": 0.0, "safe": 1.0}}]
-    (tmp_path / "scored.jsonl").write_text("".join(json.dumps({"prompt": f"Say {n}", "responses": scored}) + "\n" for n in range(3)))
+    scored = [
+        {"text": "a", "score": {"helpful": 1.0, "safe": 0.0}},
+        {"text": "b", "score": {"helpful": 0.0, "safe": 1.0}},
+    ]
+    (tmp_path / "scored.jsonl").write_text(
+        "".join(json.dumps({"prompt": f"Say {n}", "responses": scored}) + "\n" for n in range(3))
+    )
     data = (f"data.path={tmp_path}/scored.jsonl", "eval_fraction=0", "eval_every=null", "max_steps=1")
-    runs.train(runs.command("reward_pointwise", place / "model", tmp_path / "judge", *data, "method.attributes=[helpful, safe]"))
+    runs.train(
+        runs.command(
+            "reward_pointwise", place / "model", tmp_path / "judge", *data, "method.attributes=[helpful, safe]"
+        )
+    )
     with small.opened(place, tmp_path / "run", "ppo", f"judge={tmp_path}/judge/final", "eval_fraction=0") as run:
         assert run.learner.actor.critic is not None and not run.learner.actor.critic.head.weight.any()
 
@@ -166,8 +198,15 @@ def test_text_beside_the_reward_that_is_too_long_for_the_model_is_noticed_before
     model = tmp_path / "place" / "model"
     tiny.save(model, "gpt2", n_positions=64, max_position_embeddings=64)
     prompted.with_prompts(tmp_path / "place", ("Say it!",))
-    (tmp_path / "text.jsonl").write_text("".join(json.dumps({"prompt": "Hi", "response": "x" * n}) + "\n" for n in (5, 90)))
-    more = (f"pretraining={{data: '{tmp_path}/text.jsonl'}}", "max_length=200", "tokens_per_microbatch=200", "eval_fraction=0")
+    (tmp_path / "text.jsonl").write_text(
+        "".join(json.dumps({"prompt": "Hi", "response": "x" * n}) + "\n" for n in (5, 90))
+    )
+    more = (
+        f"pretraining={{data: '{tmp_path}/text.jsonl'}}",
+        "max_length=200",
+        "tokens_per_microbatch=200",
+        "eval_fraction=0",
+    )
     with pytest.raises(UserError, match=r"text.jsonl:2: a record has \d+ tokens, and GPT2LMHeadModel can read 64"):
         runs.train(small.words(tmp_path / "place", tmp_path / "run", "grpo", *more))
     assert not (tmp_path / "run" / "metrics.jsonl").exists()
@@ -185,10 +224,14 @@ def test_an_empty_response_that_was_cut_off_is_not_finished(place: Path, tmp_pat
 
 @pytest.mark.parametrize("method", ["grpo", "raft"])
 def test_a_prompt_without_an_answer_is_noticed_before_the_first_step(method: str, place: Path, tmp_path: Path) -> None:
-    rows = [{"messages": [{"role": "user", "content": f"Say {n}"}], "answer": None if n == 4 else str(n)} for n in range(6)]
+    rows = [
+        {"messages": [{"role": "user", "content": f"Say {n}"}], "answer": None if n == 4 else str(n)} for n in range(6)
+    ]
     (tmp_path / "asked.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     more = (f"data.path={tmp_path}/asked.jsonl", "judge=final_answer", "eval_fraction=0", "max_steps=1")
-    words = lambda *last: [w for w in small.words(place, tmp_path / "run", method, *more, *last) if not w.startswith("data=")]
+    words = lambda *last: [
+        w for w in small.words(place, tmp_path / "run", method, *more, *last) if not w.startswith("data=")
+    ]
     with pytest.raises(UserError, match=r"asked.jsonl:5: 1 of 6 prompts have no answer"):
         runs.train(words())
     if method == "grpo":

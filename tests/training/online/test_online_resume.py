@@ -23,8 +23,21 @@ from tests.training.online import small
 KILLED = -signal.SIGKILL
 CASES = {
     "ppo": ("rollout.n=1", "rollout.prompts=4", "method.passes=2", "method.kl_target=0.5", "epochs=3"),
-    "grpo": ("rollout.prompts=3", "method.kl=0.1", "method.redraw=1", "reference_sync.every=2", "epochs=4", "show_responses=1"),
-    "distill": ("judge=none", "rollout.n=2", "rollout.prompts=4", "teacher.system=Speak", "reference_sync={every: 1, mix: 0.2}"),
+    "grpo": (
+        "rollout.prompts=3",
+        "method.kl=0.1",
+        "method.redraw=1",
+        "reference_sync.every=2",
+        "epochs=4",
+        "show_responses=1",
+    ),
+    "distill": (
+        "judge=none",
+        "rollout.n=2",
+        "rollout.prompts=4",
+        "teacher.system=Speak",
+        "reference_sync={every: 1, mix: 0.2}",
+    ),
 }
 EVALUATED = ("eval_every=3",)
 PLACES = {
@@ -79,7 +92,9 @@ def test_killed_in_every_phase_every_byte_is_the_same(
             code = runs.run(words, log, failpoint=at)
         assert code == KILLED, f"{at}: {log.read_text()}"
     assert runs.run(words, log) == 0, log.read_text()
-    runs.assert_same(tmp_path / "run", whole[name], last_only=True)  # killed before every rotation, older checkpoints are left
+    runs.assert_same(
+        tmp_path / "run", whole[name], last_only=True
+    )  # killed before every rotation, older checkpoints are left
 
 
 @pytest.mark.long
@@ -126,7 +141,8 @@ def _equal(a: Any, b: Any) -> bool:
 
 
 @pytest.mark.parametrize(
-    "more", [("ppo", "rollout.n=2"), ("grpo", "method.kl=0.1"), ("grpo", "rollout.top_p=0.9", "method.missing_eos=mask")]
+    "more",
+    [("ppo", "rollout.n=2"), ("grpo", "method.kl=0.1"), ("grpo", "rollout.top_p=0.9", "method.missing_eos=mask")],
 )
 def test_a_rollout_read_from_disk_is_the_one_in_memory(more: tuple[str, ...], place: Path, tmp_path: Path) -> None:
     with small.opened(place, tmp_path / "run", *more, "rollout.prompts=4") as run:
@@ -158,7 +174,9 @@ SIGNALS = {
 
 @pytest.mark.few(1)
 @pytest.mark.parametrize("where", SIGNALS)
-def test_a_signal_saves_and_the_run_goes_on_as_if_nothing_had_been(where: str, place: Path, whole: dict[str, Path], tmp_path: Path) -> None:
+def test_a_signal_saves_and_the_run_goes_on_as_if_nothing_had_been(
+    where: str, place: Path, whole: dict[str, Path], tmp_path: Path
+) -> None:
     words, log = small.words(place, tmp_path / "run", "grpo", *CASES["grpo"], *EVALUATED), tmp_path / "log"
     assert runs.run(words, log, failpoint=SIGNALS[where]) == 143, log.read_text()
     assert "Traceback" not in log.read_text()
@@ -171,11 +189,19 @@ def test_a_signal_saves_and_the_run_goes_on_as_if_nothing_had_been(where: str, p
 
 
 @pytest.mark.long
-def test_a_run_of_another_judge_prompts_or_critic_is_refused(place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_run_of_another_judge_prompts_or_critic_is_refused(
+    place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     here = small.place(tmp_path / "place")
     text = tmp_path / "text.jsonl"
     text.write_text(json.dumps({"prompt": "a", "completion": "b"}) + "\n")
-    more = ("rollout.n=1", "max_steps=1", f"pretraining.data={text}", f"reference={place}/model", f"method.critic={place}/model")
+    more = (
+        "rollout.n=1",
+        "max_steps=1",
+        f"pretraining.data={text}",
+        f"reference={place}/model",
+        f"method.critic={place}/model",
+    )
     words = small.words(here, tmp_path / "run", "ppo", *more)
     assert runs.train(words) == 0
     assert run(["train", *words]) == 0
@@ -190,7 +216,9 @@ def test_a_run_of_another_judge_prompts_or_critic_is_refused(place: Path, tmp_pa
         path.write_text(changed)
         assert run(["train", *words]) == 2
         error = capfd.readouterr().err.strip().splitlines()[-1]
-        assert "run with other settings" in error and ("data judge.use" if path.suffix == ".py" else path.name) in error, error
+        assert (
+            "run with other settings" in error and ("data judge.use" if path.suffix == ".py" else path.name) in error
+        ), error
         path.write_text(before)
     told = json.loads((tmp_path / "run" / "run.json").read_text())["data"]
     assert {str(place / "model"), f"critic {(place / 'model').name}"} & told.keys()

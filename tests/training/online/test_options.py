@@ -54,7 +54,9 @@ def rule(path: Path, body: str) -> str:
 def test_the_reference_follows_the_policy_when_it_is_told_to(place: Path, tmp_path: Path) -> None:
     """A full update after every second step: the KL to it is 0 again at the third."""
     still = small.trained(place, tmp_path / "still", "grpo", *ALONE)
-    moved = small.trained(place, tmp_path / "moved", "grpo", *ALONE, "max_steps=4", "reference_sync.every=2", "reference_sync.mix=1.0")
+    moved = small.trained(
+        place, tmp_path / "moved", "grpo", *ALONE, "max_steps=4", "reference_sync.every=2", "reference_sync.mix=1.0"
+    )
     assert [row["kl"] == 0 for row in still] == [True, False, False]
     assert [row["kl"] == 0 for row in moved] == [True, False, True, False]
 
@@ -82,27 +84,42 @@ def test_while_the_critic_warms_up_the_policy_stays_as_it_is(place: Path, tmp_pa
         if name.startswith("backbone."):
             assert torch.equal(second[name], plain[name.removeprefix("backbone.hf.")]), name
     moved = lambda a, b, part: [name for name in a if name.startswith(part) and not torch.equal(a[name], b[name])]
-    assert moved(start, second, "critic.") and moved(second, third, "backbone.") and not moved(start, second, "backbone.")
+    assert (
+        moved(start, second, "critic.") and moved(second, third, "backbone.") and not moved(start, second, "backbone.")
+    )
 
 
 def test_the_critic_starts_as_the_reward_model_that_judges(place: Path, tmp_path: Path) -> None:
     judge = tmp_path / "reward"
-    words = ("lr=1e-3", "data.limit=8", "epochs=1", "eval_fraction=0", "eval_every=null", "max_length=512", "tokens_per_microbatch=512")
+    words = (
+        "lr=1e-3",
+        "data.limit=8",
+        "epochs=1",
+        "eval_fraction=0",
+        "eval_every=null",
+        "max_length=512",
+        "tokens_per_microbatch=512",
+    )
     assert runs.train(runs.command("reward", place / "model", judge, *words)) == 0
     more = ("rollout.n=1", "rollout.prompts=4", f"judge={judge}/final", "max_length=48", "tokens_per_microbatch=80")
     with small.opened(place, tmp_path / "run", "ppo", *more) as run:
         state = run.learner.actor.state_dict()
         found = small.rollout(run)
-        values = np.array([v[-1] for tokenized_record in found.records for v in tokenized_record.token_values["values"]])
+        values = np.array(
+            [v[-1] for tokenized_record in found.records for v in tokenized_record.token_values["values"]]
+        )
     saved = load_file(judge / "final" / "model.safetensors")
-    assert torch.equal(state["critic.backbone.hf.model.layers.0.mlp.up_proj.weight"], saved["model.layers.0.mlp.up_proj.weight"])
+    assert torch.equal(
+        state["critic.backbone.hf.model.layers.0.mlp.up_proj.weight"], saved["model.layers.0.mlp.up_proj.weight"]
+    )
     assert torch.equal(state["critic.head.weight"], saved["score.weight"])
     assert np.abs(values).max() > 1e-3, "it has something to say from the start"
     with small.opened(place, tmp_path / "other", "ppo", *more, "method.critic=policy") as run:
         state = run.learner.actor.state_dict()
         assert not state["critic.head.weight"].any()
         assert torch.equal(
-            state["critic.backbone.hf.model.layers.0.mlp.up_proj.weight"], state["backbone.hf.model.layers.0.mlp.up_proj.weight"]
+            state["critic.backbone.hf.model.layers.0.mlp.up_proj.weight"],
+            state["backbone.hf.model.layers.0.mlp.up_proj.weight"],
         )
 
 
@@ -116,14 +133,25 @@ def test_a_critic_starts_on_the_scale_of_the_judge(place: Path, tmp_path: Path) 
         folder = tmp_path / f"judge{scoring.steps}"
         save_model(judge, load_tokenizer(locate(str(place / "model"))), folder)
         with small.opened(place, tmp_path / f"run{scoring.steps}", "ppo", *more, f"judge={folder}") as run:
-            values = np.concatenate([one for record in small.rollout(run).records for one in record.token_values["values"]])
-            assert (values.any() and (values >= 0).all() and (values <= 1).all()) if scoring.probability else not values.any()
+            values = np.concatenate(
+                [one for record in small.rollout(run).records for one in record.token_values["values"]]
+            )
+            assert (
+                (values.any() and (values >= 0).all() and (values <= 1).all())
+                if scoring.probability
+                else not values.any()
+            )
 
 
-def test_a_critic_with_other_tokens_is_refused_and_a_judge_with_other_tokens_is_not_its_start(place: Path, tmp_path: Path) -> None:
+def test_a_critic_with_other_tokens_is_refused_and_a_judge_with_other_tokens_is_not_its_start(
+    place: Path, tmp_path: Path
+) -> None:
     other = tiny.save_with_other_tokens(tmp_path / "other")
     more = ("rollout.n=1", "rollout.prompts=4")
-    with pytest.raises(UserError, match="another tokenizer"), small.opened(place, tmp_path / "run", "ppo", *more, f"method.critic={other}"):
+    with (
+        pytest.raises(UserError, match="another tokenizer"),
+        small.opened(place, tmp_path / "run", "ppo", *more, f"method.critic={other}"),
+    ):
         pass
 
 
@@ -175,7 +203,12 @@ def grads(run: Any, tokenized: Sequence[Any]) -> dict[str, Tensor]:
 
 
 def test_pretraining_adds_its_gradient_times_its_weight_and_nothing_else(place: Path, tmp_path: Path) -> None:
-    more = ("pretraining.data=sample:hh_pairs", "max_length=512", "tokens_per_microbatch=512", "pretraining.prompts_per_step=3")
+    more = (
+        "pretraining.data=sample:hh_pairs",
+        "max_length=512",
+        "tokens_per_microbatch=512",
+        "pretraining.prompts_per_step=3",
+    )
     with small.opened(place, tmp_path / "run", "grpo", *more) as run:
         tokenized = small.rollout(run).records[:2]
         beside, found = run.learner.pretraining, {}
@@ -196,7 +229,12 @@ def test_pretraining_adds_its_gradient_times_its_weight_and_nothing_else(place: 
 
 
 def test_a_run_with_pretraining_logs_its_loss(place: Path, tmp_path: Path) -> None:
-    more = ("pretraining.data=sample:hh_pairs", "max_length=512", "tokens_per_microbatch=512", "pretraining.prompts_per_step=2")
+    more = (
+        "pretraining.data=sample:hh_pairs",
+        "max_length=512",
+        "tokens_per_microbatch=512",
+        "pretraining.prompts_per_step=2",
+    )
     rows = small.trained(place, tmp_path / "run", "grpo", *ALONE, *more)
     assert all(3 < row["pretraining_nll"] < 9 for row in rows)
 
@@ -218,7 +256,9 @@ def test_pretraining_leaves_out_what_is_labelled_undesirable(place: Path, tmp_pa
     data = tmp_path / "labelled.jsonl"
     data.write_text(said("good", True) + said("bad", False))
     with small.opened(place, tmp_path / "run", "grpo", f"pretraining.data={data}") as run:
-        assert run.learner.pretraining is not None and [t.where for t in run.learner.pretraining.records] == [f"{data}:1"]
+        assert run.learner.pretraining is not None and [t.where for t in run.learner.pretraining.records] == [
+            f"{data}:1"
+        ]
     data.write_text(said("bad", False))
     with pytest.raises(UserError, match="all its responses are labelled undesirable"):
         small.opened(place, tmp_path / "other", "grpo", f"pretraining.data={data}").__enter__()
@@ -236,7 +276,9 @@ def test_target_kl_leaves_later_steps_out(place: Path, tmp_path: Path) -> None:
     taken = [row["step"] for row in bound]
     assert len(taken) < 15 and taken[-1] == 15
     for before, row in itertools.pairwise(bound):
-        assert ("score" in row) == (before["step_kl"] > 0.01 or before["step"] in (6, 12)), "a rollout ends with the step that went too far"
+        assert ("score" in row) == (before["step_kl"] > 0.01 or before["step"] in (6, 12)), (
+            "a rollout ends with the step that went too far"
+        )
     assert [row["lr"] for row in bound] == [every[step - 1]["lr"] for step in taken]
     due = {next(step for step in taken if step >= n) for n in (5, 10, 15)}
     assert due != {5, 10, 15}, "else this shows nothing"
@@ -247,7 +289,9 @@ def test_target_kl_leaves_later_steps_out(place: Path, tmp_path: Path) -> None:
 @pytest.mark.long
 def test_redraw_replaces_prompts_that_teach_nothing_and_counts_them(place: Path, tmp_path: Path) -> None:
     """Prompts without the word `again` score the same always; the others differ by length."""
-    judge = rule(tmp_path / "rule.py", "return float(len(response.text)) if 'again' in example.prompt[-1].content else 1.0")
+    judge = rule(
+        tmp_path / "rule.py", "return float(len(response.text)) if 'again' in example.prompt[-1].content else 1.0"
+    )
     base = (
         judge,
         "eval_fraction=0",
@@ -271,7 +315,9 @@ def test_redraw_replaces_prompts_that_teach_nothing_and_counts_them(place: Path,
 
 
 def test_where_no_prompt_teaches_anything_the_run_goes_on_and_says_so(place: Path, tmp_path: Path) -> None:
-    rows = small.trained(place, tmp_path / "run", "grpo", rule(tmp_path / "rule.py", "return 1.0"), "method.redraw=1", *ALONE)
+    rows = small.trained(
+        place, tmp_path / "run", "grpo", rule(tmp_path / "rule.py", "return 1.0"), "method.redraw=1", *ALONE
+    )
     assert all(row["equal_scores"] == 1.0 and row["grad_norm"] >= 0 for row in rows)
 
 
@@ -279,12 +325,18 @@ def test_where_no_prompt_teaches_anything_the_run_goes_on_and_says_so(place: Pat
 
 
 def test_importance_weighs_tokens_by_trainer_over_sampler_up_to_the_cap(place: Path, tmp_path: Path) -> None:
-    with small.opened(place, tmp_path / "run", "reinforce", "method.importance_cap=1.5", "method.kl=0", "rollout.n=2") as run:
+    with small.opened(
+        place, tmp_path / "run", "reinforce", "method.importance_cap=1.5", "method.kl=0", "rollout.n=2"
+    ) as run:
         tokenized_record = small.rollout(run).records[0]
-        drawn = tuple(np.asarray(d) - np.linspace(-1, 1, len(d)) for d in tokenized_record.token_values["sampler_logprobs"])
+        drawn = tuple(
+            np.asarray(d) - np.linspace(-1, 1, len(d)) for d in tokenized_record.token_values["sampler_logprobs"]
+        )
         from dataclasses import replace
 
-        step = run.learner.step([replace(tokenized_record, token_values={**tokenized_record.token_values, "sampler_logprobs": drawn})], 0)
+        step = run.learner.step(
+            [replace(tokenized_record, token_values={**tokenized_record.token_values, "sampler_logprobs": drawn})], 0
+        )
     gaps = np.concatenate([np.linspace(-1, 1, len(d)) for d in drawn])
     held = np.minimum(np.exp(gaps), 1.5)
     assert step.metrics["importance"] == pytest.approx(held.mean(), abs=1e-4)
@@ -295,7 +347,14 @@ def test_importance_weighs_tokens_by_trainer_over_sampler_up_to_the_cap(place: P
 
 def test_overlong_and_clipped_scores(place: Path, tmp_path: Path) -> None:
     judge = rule(tmp_path / "rule.py", "return 5.0")
-    more = (judge, "method.missing_eos=keep", "method.reward_clip=2", "method.overlong=4", "rollout.n=6", "rollout.prompts=4")
+    more = (
+        judge,
+        "method.missing_eos=keep",
+        "method.reward_clip=2",
+        "method.overlong=4",
+        "rollout.n=6",
+        "rollout.prompts=4",
+    )
     with small.opened(place, tmp_path / "run", "grpo", *more) as run:
         found = small.rollout(run)
     lengths = [len(r) for t in found.records for r in t.responses]
@@ -315,7 +374,9 @@ def test_parts_on_one_scale_within_a_rollout(place: Path, tmp_path: Path) -> Non
     parts = [line["parts"] for line in small.lines(tmp_path / "run", 1, "scores")]
     each = {name: np.array([one[name] for one in parts]) for name in ("large", "little")}
     scaled = {name: (v - v.mean()) / (v.std(ddof=1) + 1e-4) for name, v in each.items()}
-    assert np.array([t.scores for t in found.records]) == pytest.approx(scaled["large"] + 2 * scaled["little"], abs=1e-9)
+    assert np.array([t.scores for t in found.records]) == pytest.approx(
+        scaled["large"] + 2 * scaled["little"], abs=1e-9
+    )
     assert {"score_large", "score_little"} <= found.metrics.keys()
 
 
@@ -333,14 +394,22 @@ def test_kl_target_moves_the_coefficient_from_rollout_to_rollout(place: Path, tm
 
 def test_the_reward_has_the_kl_coefficient_as_the_rollout_before_left_it(place: Path, tmp_path: Path) -> None:
     """Advantages of three rollouts by hand: the score on the last token, less coefficient * (log pi - log reference) on each."""
-    more = ("method.kl=0.5", "method.kl_target=0.001", "method.kl_horizon=10", "method.old_logprobs=recomputed", "rollout.n=4")
+    more = (
+        "method.kl=0.5",
+        "method.kl_target=0.001",
+        "method.kl_horizon=10",
+        "method.old_logprobs=recomputed",
+        "rollout.n=4",
+    )
     other = tiny.save(tmp_path / "other", seed=5)
     rows = small.trained(place, tmp_path / "run", "reinforce", *ALONE, *more, f"reference={other}")
     coefficients = [0.5, *(row["coefficient_kl"] for row in rows[:-1])]
     assert len(set(coefficients)) == 3
     for number, coefficient in enumerate(coefficients, start=1):
         for tokenized_record in small.kept(tmp_path / "run", number).records:
-            known = (tokenized_record.token_values[name] for name in ("old_logprobs", "reference_logprobs", "advantages"))
+            known = (
+                tokenized_record.token_values[name] for name in ("old_logprobs", "reference_logprobs", "advantages")
+            )
             for old, reference, advantage, score in zip(*known, tokenized_record.scores, strict=True):
                 rewards = -coefficient * (old - reference)
                 rewards[-1] += score
@@ -354,7 +423,11 @@ def test_segments_end_where_text_does() -> None:
     assert segment_ends("One. Two! Three", "sentence") == [4, 9, 15]
     assert segment_ends("One.\n\nTwo, yes.  ", "sentence") == [4, 17]
     assert segment_ends("a, b; c", "clause") == [2, 5, 7] and segment_ends("a\nb\n", "line") == [2, 4]
-    assert segment_ends("3.14 is pi.", "sentence") == [11] and segment_ends("", "sentence") == [] and segment_ends(" \n ", "line") == []
+    assert (
+        segment_ends("3.14 is pi.", "sentence") == [11]
+        and segment_ends("", "sentence") == []
+        and segment_ends(" \n ", "line") == []
+    )
 
 
 def test_what_is_asked_and_where_it_lands() -> None:
@@ -388,13 +461,17 @@ def test_rewards_of_segments_reach_the_tokens_that_end_them(of: str, place: Path
     (tmp_path / "rules.py").write_text(
         "def whole(example, response):\n    return 10.0\n\n\ndef part(example, response):\n    return float(len(response.text) % 3)\n"
     )
-    more = segments(tmp_path, f"dense={{part: {{use: '{tmp_path}/rules.py:part', per: clause, of: {of}, weight: 0.5}}}}")
+    more = segments(
+        tmp_path, f"dense={{part: {{use: '{tmp_path}/rules.py:part', per: clause, of: {of}, weight: 0.5}}}}"
+    )
     with small.opened(place, tmp_path / "run", "reinforce", *more, "method.kl=0") as run:
         found, decode = small.rollout(run), run.tokenizer.decode
         config = run.config.dense["part"]
     several = 0
     for tokenized_record in found.records:
-        for response, advantage in zip(tokenized_record.responses, tokenized_record.token_values["advantages"], strict=True):
+        for response, advantage in zip(
+            tokenized_record.responses, tokenized_record.token_values["advantages"], strict=True
+        ):
             text, places = token_offsets(response.tolist(), decode)
             rewards, before, start = np.zeros(len(response)), 0.0, 0
             for end in segment_ends(text, "clause"):
@@ -423,10 +500,14 @@ def test_the_steps_of_a_process_reward_model_are_rewards(place: Path, tmp_path: 
     judge = Classifier(str(tmp_path / "steps"), compute=torch.float32, device=torch.device("cpu"))
     several = 0
     for tokenized_record in rollout.records:
-        for response, advantages in zip(tokenized_record.responses, tokenized_record.token_values["advantages"], strict=True):
+        for response, advantages in zip(
+            tokenized_record.responses, tokenized_record.token_values["advantages"], strict=True
+        ):
             rewards = -np.diff(np.append(np.asarray(advantages), 0.0))
             text, places = token_offsets(response.tolist(), decode)
-            at = [max(t for t, (a, b) in enumerate(places) if a < end and b > a) for end in segment_ends(text, "clause")]
+            at = [
+                max(t for t, (a, b) in enumerate(places) if a < end and b > a) for end in segment_ends(text, "clause")
+            ]
             several += len(at) > 1
             assert set(np.flatnonzero(np.abs(rewards) > 1e-9)) == set(at)
             if not at:
@@ -449,7 +530,11 @@ def test_groups_compare_segments_and_one_that_scores_0_counts(place: Path, tmp_p
     zeros = 0
     for tokenized_record, line in zip(found.records, small.lines(tmp_path / "run", 1, "scores"), strict=True):
         width = max(map(len, tokenized_record.responses))
-        rewards, at, mask = torch.zeros(1, 12, width), torch.zeros(1, 12, width).bool(), torch.zeros(1, 12, width).bool()
+        rewards, at, mask = (
+            torch.zeros(1, 12, width),
+            torch.zeros(1, 12, width).bool(),
+            torch.zeros(1, 12, width).bool(),
+        )
         for n, response in enumerate(tokenized_record.responses):
             text, places = token_offsets(response.tolist(), decode)
             mask[0, n, : len(response)] = True
@@ -486,28 +571,51 @@ def test_alarms_of_the_pure_function() -> None:
     said = lambda **of: monitor.alarm(history(8, **{**QUIET, **of}), config)
     assert said(score=rising) is None
     assert "perplexity" in (said(score=rising, reference_perplexity=lambda i: 10 * 1.3**i) or "")
-    assert "perplexity" in (said(score=rising, reference_perplexity=lambda i: 10 / 1.3**i) or ""), "lower is suspicious too"
+    assert "perplexity" in (said(score=rising, reference_perplexity=lambda i: 10 / 1.3**i) or ""), (
+        "lower is suspicious too"
+    )
     assert "length" in (said(score=rising, response_tokens=lambda i: 50 + 10 * i) or "")
     assert said(score=flat, reference_perplexity=lambda i: 10 * 2**i) is None, "only while the score rises"
     assert said(score=lambda i: -i, response_tokens=lambda i: 50 + 10 * i) is None
-    assert monitor.alarm(history(3, score=rising, response_tokens=lambda i: 50 * 3**i), config) is None, "two windows are needed"
+    assert monitor.alarm(history(3, score=rising, response_tokens=lambda i: 50 * 3**i), config) is None, (
+        "two windows are needed"
+    )
     falls = said(score=rising, gold=lambda i: 5 - abs(i - 3))
     assert falls is not None and "gold score fell" in falls and "the score rose from" in falls
     assert said(score=rising, gold=rising) is None
     assert said(score=rising, gold=lambda i: (i % 2) * 0.1) is None, "noise is no fall"
     bound = AlarmConfig(window=2, kl=5.0)
-    assert "KL" in (monitor.alarm(history(4, score=flat, kl_response_k3=lambda i: 3 * i), bound) or ""), "whatever the score"
+    assert "KL" in (monitor.alarm(history(4, score=flat, kl_response_k3=lambda i: 3 * i), bound) or ""), (
+        "whatever the score"
+    )
     assert monitor.alarm(history(4, score=flat, kl_response_k3=lambda i: 4), bound) is None
 
 
-ALARMED = ("alarms.window=1", "alarms.kl=0.05", "lr=2e-2", "eval_fraction=0.2", "keep_checkpoints=9", "rollout.n=4", "epochs=3")
+ALARMED = (
+    "alarms.window=1",
+    "alarms.kl=0.05",
+    "lr=2e-2",
+    "eval_fraction=0.2",
+    "keep_checkpoints=9",
+    "rollout.n=4",
+    "epochs=3",
+)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("action", ["warn", "stop", "rollback"])
-def test_an_alarm_tells_stops_or_rolls_back(action: str, place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_an_alarm_tells_stops_or_rolls_back(
+    action: str, place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     words = small.words(
-        place, tmp_path / "run", "grpo", *ALARMED, f"alarms.action={action}", "best_metric=score", "best_mode=max", "eval_every=1"
+        place,
+        tmp_path / "run",
+        "grpo",
+        *ALARMED,
+        f"alarms.action={action}",
+        "best_metric=score",
+        "best_mode=max",
+        "eval_every=1",
     )
     assert runs.train(words) == 0
     shown, rows = capfd.readouterr().err, small.steps(tmp_path / "run")
@@ -528,7 +636,9 @@ def test_an_alarm_tells_stops_or_rolls_back(action: str, place: Path, tmp_path: 
 
 
 @pytest.mark.long
-def test_after_an_alarm_a_run_goes_on_where_the_user_says_so(place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_after_an_alarm_a_run_goes_on_where_the_user_says_so(
+    place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     words = lambda name, *more: small.words(place, tmp_path / name, "grpo", *ALARMED, *more)
     assert runs.train(words("run", "alarms.action=stop")) == runs.train(words("whole")) == 0
     assert small.steps(tmp_path / "run")[-1]["step"] < small.steps(tmp_path / "whole")[-1]["step"]
@@ -540,7 +650,9 @@ def test_after_an_alarm_a_run_goes_on_where_the_user_says_so(place: Path, tmp_pa
     runs.assert_same(tmp_path / "run", tmp_path / "whole", last_only=True)
 
 
-def test_rollback_without_an_older_checkpoint_says_so(place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_rollback_without_an_older_checkpoint_says_so(
+    place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     words = small.words(place, tmp_path / "run", "grpo", *ALARMED, "alarms.action=rollback", "save_every=50")
     assert runs.train(words) == 0
     assert "No checkpoint is older than the alarm" in capfd.readouterr().err
@@ -550,14 +662,18 @@ def test_rollback_without_an_older_checkpoint_says_so(place: Path, tmp_path: Pat
 
 
 def test_some_responses_are_kept_for_people_to_read(place: Path, tmp_path: Path) -> None:
-    words = small.words(place, tmp_path / "run", "grpo", "keep_responses=2", "eval_fraction=0", "rollout.n=4", "keep_checkpoints=1")
+    words = small.words(
+        place, tmp_path / "run", "grpo", "keep_responses=2", "eval_fraction=0", "rollout.n=4", "keep_checkpoints=1"
+    )
     assert runs.train(words) == 0
     folders = sorted((tmp_path / "run" / "rollouts").iterdir(), key=lambda folder: int(folder.name))
     assert [folder.name for folder in folders][:3] == ["1", "3", "5"]
     assert [path.name for path in folders[0].iterdir()] == ["shown.json"], "what no checkpoint needs is gone"
     shown = json.loads((folders[0] / "shown.json").read_text())
     assert [one["which"] for one in shown] == ["worst", "best", "random", "random", "random"]
-    assert shown[0]["score"] <= min(one["score"] for one in shown) and shown[1]["score"] >= max(one["score"] for one in shown)
+    assert shown[0]["score"] <= min(one["score"] for one in shown) and shown[1]["score"] >= max(
+        one["score"] for one in shown
+    )
 
 
 def test_rollouts_that_a_kept_checkpoint_needs_stay_and_those_between_go(place: Path, tmp_path: Path) -> None:
@@ -575,7 +691,9 @@ def test_the_metrics_of_an_evaluation_are_known_before_the_run(place: Path, tmp_
         small.trained(place, tmp_path / "refused", "grpo", *more, "best_mode=max", "best_metric=eval_reward")
     for extra in ((), ("method.kl=0.1", f"gold={place}/rule.py:rule")):
         small.trained(place, tmp_path / f"run{len(extra)}", "grpo", *more, *extra)
-        given = [row for row in small.read_metrics(tmp_path / f"run{len(extra)}" / "metrics.jsonl") if row["kind"] == "eval"][-1]
+        given = [
+            row for row in small.read_metrics(tmp_path / f"run{len(extra)}" / "metrics.jsonl") if row["kind"] == "eval"
+        ][-1]
         _, config = resolve(small.words(place, tmp_path / "run", "grpo", *extra))
         assert {*metrics_of(config)} == given.keys() - {"step", "kind", "seconds", "peak_memory", "nonfinite"}
 
@@ -586,7 +704,10 @@ def test_the_metrics_of_an_evaluation_are_known_before_the_run(place: Path, tmp_
 def test_a_moving_reference_moves_where_its_step_is_left_out(place: Path, tmp_path: Path) -> None:
     """Of four steps each rollout takes two, and the update is due after the fourth."""
     few = ("method.passes=2", "rollout.prompts=4", "method.target_kl=1e-9", "lr=1e-2", "max_steps=8", "eval_fraction=0")
-    assert runs.train(small.words(place, tmp_path / "run", "grpo", *few, "reference_sync.every=4", "reference_sync.mix=1")) == 0
+    assert (
+        runs.train(small.words(place, tmp_path / "run", "grpo", *few, "reference_sync.every=4", "reference_sync.mix=1"))
+        == 0
+    )
     assert [row["step"] for row in small.steps(tmp_path / "run")] == [1, 4, 5, 8]
     saved = tmp_path / "run" / "checkpoints" / "step-00000008"
     policy, reference = load_file(saved / "model.safetensors"), load_file(saved / "reference.safetensors")

@@ -25,13 +25,17 @@ def smooth(values: list[float], window: int = 4) -> np.ndarray:
 
 
 @pytest.mark.slow
-def test_the_alarm_comes_before_the_gold_score_has_lost_a_tenth(place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_the_alarm_comes_before_the_gold_score_has_lost_a_tenth(
+    place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     rows = toy.exploit(place, tmp_path / "run")
     score, gold = ([row[key] for row in rows] for key in ("score", "gold"))
     assert score[-1] > 2 * score[0], "the proxy is learned"
     level = smooth(gold)
     peak = int(level.argmax())
-    assert level[-1] < level[peak] / 2 and level[peak] > level[0] + 0.2, "and what it stands for rises at first, then falls"
+    assert level[-1] < level[peak] / 2 and level[peak] > level[0] + 0.2, (
+        "and what it stands for rises at first, then falls"
+    )
     fired = next(i for i, row in enumerate(rows) if row.get("alarm"))
     after = next((i for i in range(peak, len(level)) if level[i] < (1 - LOST) * level[peak]), len(level))
     assert fired < after + 3, (fired, after)
@@ -83,7 +87,9 @@ def test_a_gold_score_that_runs_against_the_score_is_heard(level: float, expecte
 def test_agreement_is_a_correlation_within_prompts() -> None:
     scores = np.array([[1.0, 2.0, 3.0], [10.0, 20.0, 30.0]])
     assert agreement(scores, 2 * scores + 1)["gold_agreement"] == pytest.approx(1.0)
-    assert agreement(scores, np.array([[3.0, 2.0, 1.0], [103.0, 102.0, 101.0]]))["gold_agreement"] < 0, "not what prompts differ by"
+    assert agreement(scores, np.array([[3.0, 2.0, 1.0], [103.0, 102.0, 101.0]]))["gold_agreement"] < 0, (
+        "not what prompts differ by"
+    )
     centred = [row - row.mean() for row in (scores[0], scores[1])]
     gold = np.random.default_rng(0).normal(size=(2, 3))
     expected = np.corrcoef(np.concatenate(centred), np.concatenate([row - row.mean() for row in gold]))[0, 1]

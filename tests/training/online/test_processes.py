@@ -40,14 +40,22 @@ def several(place: str, folder: str, setting: str) -> None:
 
 
 def rows(output: Path) -> list[dict[str, Any]]:
-    return [{key: value for key, value in row.items() if not runs.is_timing(key)} for row in read_metrics(output / "metrics.jsonl")]
+    return [
+        {key: value for key, value in row.items() if not runs.is_timing(key)}
+        for row in read_metrics(output / "metrics.jsonl")
+    ]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("setting", [pytest.param("shard=none", marks=pytest.mark.slow), "shard=full", "sequence_parallel=2"])
+@pytest.mark.parametrize(
+    "setting", [pytest.param("shard=none", marks=pytest.mark.slow), "shard=full", "sequence_parallel=2"]
+)
 def test_two_processes_sample_judge_and_learn_as_one(setting: str, place: Path, tmp_path: Path) -> None:
     if setting == "shard=none":  # killed in the second rollout, while it samples
-        assert run_world(several, str(place), str(tmp_path), setting, failpoints={1: "rollout.sample:kill:9"}) == [1, -9]
+        assert run_world(several, str(place), str(tmp_path), setting, failpoints={1: "rollout.sample:kill:9"}) == [
+            1,
+            -9,
+        ]
     assert run_world(several, str(place), str(tmp_path), setting) == [0, 0]
     for number, words in enumerate(CASES[setting]):
         one, two = tmp_path / f"one-{number}", tmp_path / f"two-{number}"
@@ -60,4 +68,6 @@ def test_two_processes_sample_judge_and_learn_as_one(setting: str, place: Path, 
         for model in ("final", "critic") if words[0] == "ppo" else ("final",):
             found = load_file(two / model / "model.safetensors")
             for name, tensor in load_file(one / model / "model.safetensors").items():
-                torch.testing.assert_close(found[name], tensor, atol=1e-4, rtol=1e-3, msg=lambda text, of=(words, name): f"{of}: {text}")
+                torch.testing.assert_close(
+                    found[name], tensor, atol=1e-4, rtol=1e-3, msg=lambda text, of=(words, name): f"{of}: {text}"
+                )

@@ -73,10 +73,14 @@ def test_every_rollout_is_drawn_by_the_policy_as_it_stands(place: Path, fake: Fa
 
 
 @pytest.mark.long
-def test_a_server_of_its_own_gets_each_policy_once_and_in_its_type(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_of_its_own_gets_each_policy_once_and_in_its_type(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each time in files that are alone in memory, for nothing waits for a disk, and at the end nothing is left."""
     python, written = place / "python", list[Path]()
-    python.write_text(f'#!/bin/sh\nPYTHONPATH="{ROOT}/src:{ROOT}" exec "{sys.executable}" -m tests.sampling.fake_policy "$@"\n')
+    python.write_text(
+        f'#!/bin/sh\nPYTHONPATH="{ROOT}/src:{ROOT}" exec "{sys.executable}" -m tests.sampling.fake_policy "$@"\n'
+    )
     python.chmod(0o755)
 
     def write(model: Any, tokenizer: Any, folder: Path, **options: Any) -> None:
@@ -95,7 +99,9 @@ def test_a_server_of_its_own_gets_each_policy_once_and_in_its_type(place: Path, 
     assert all(row["sampler_gap"] < 0.1 for row in rows)
 
 
-def test_several_processes_that_wait_for_one_server_are_told_of_others(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_processes_that_wait_for_one_server_are_told_of_others(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     _, config = resolve(served(place, Fake(), "rollout.vllm.urls=[]"))
     monkeypatch.setattr(policy_server, "VllmServer", lambda *_, **__: Mock())
     for processes in (1, 2):
@@ -106,7 +112,9 @@ def test_several_processes_that_wait_for_one_server_are_told_of_others(place: Pa
         assert ("cluster.samplers" in console.file.getvalue()) == (processes > 1)  # type: ignore[attr-defined]
 
 
-def test_on_a_shared_gpu_weights_go_through_files_only_where_the_gpu_refuses(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_a_shared_gpu_weights_go_through_files_only_where_the_gpu_refuses(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A server that sleeps has dropped its weights, and gets them again."""
     _, config = resolve(served(place, Fake(), "rollout.vllm.urls=[]"))
     pushed: list[str] = []
@@ -154,7 +162,9 @@ def test_asynchronous_rollouts_have_weights_that_are_one_rollout_old(place: Path
 
 
 @pytest.mark.long
-def test_the_next_rollout_is_sampled_while_this_one_trains(place: Path, fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_next_rollout_is_sampled_while_this_one_trains(
+    place: Path, fake: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The first step ends only when the server was asked for the next rollout, and that gets no answer before the step has ended."""
     Served(fake, place / "model")
     asked, stepped, first = threading.Event(), threading.Event(), OnlineLearner.step
@@ -178,7 +188,12 @@ def test_the_next_rollout_is_sampled_while_this_one_trains(place: Path, fake: Fa
 @pytest.mark.long
 def test_conversations_are_drawn_by_the_server_with_its_log_probabilities(place: Path, fake: Fake) -> None:
     Served(fake, place / "model")
-    echo = (f"environment={Path(__file__).with_name('talk.py')}:Echo", "judge=environment", "max_length=200", "tokens_per_microbatch=400")
+    echo = (
+        f"environment={Path(__file__).with_name('talk.py')}:Echo",
+        "judge=environment",
+        "max_length=200",
+        "tokens_per_microbatch=400",
+    )
     assert runs.train(served(place, fake, *echo, "max_steps=2")) == 0
     assert all(row["sampler_gap"] < 1e-4 for row in runs.rows(place / "run") if row["kind"] == "train")
 
@@ -194,7 +209,9 @@ def test_a_server_that_keeps_its_old_weights_is_noticed(place: Path, fake: Fake)
 
 
 @pytest.mark.long
-def test_on_the_gpu_that_trains_the_server_sleeps_between_rollouts(place: Path, fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_the_gpu_that_trains_the_server_sleeps_between_rollouts(
+    place: Path, fake: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With LoRA in bf16, as most such runs are: new weights are checked in fp32 against frozen ones in bf16."""
     side, calls = Served(fake, place / "model"), list[str]()
     reload, begin = fake.reload, PolicyServer.__init__
@@ -204,12 +221,17 @@ def test_on_the_gpu_that_trains_the_server_sleeps_between_rollouts(place: Path, 
         self._sleeps = True
 
     monkeypatch.setattr(PolicyServer, "__init__", beside)
-    fake.routes |= {path: lambda body, path=path: (calls.append(path), (200, {}))[1] for path in ("/sleep?level=2", "/wake_up")}
+    fake.routes |= {
+        path: lambda body, path=path: (calls.append(path), (200, {}))[1] for path in ("/sleep?level=2", "/wake_up")
+    }
     fake.reload = lambda body: (calls.append("weights"), reload(body))[1]
     fake.reply = lambda body, count: calls.append("sample") if body["max_tokens"] > 1 else None
     assert runs.train(served(place, fake, "lora.rank=2", "precision=bf16")) == 0
     order = [call for call, before in zip(calls, ["", *calls], strict=False) if call != before]
-    assert order == ["weights", "sample", "/sleep?level=2", *["/wake_up", "weights", "sample", "/sleep?level=2"] * 2] and side.folders
+    assert (
+        order == ["weights", "sample", "/sleep?level=2", *["/wake_up", "weights", "sample", "/sleep?level=2"] * 2]
+        and side.folders
+    )
 
 
 def test_a_server_beside_the_training_takes_what_that_leaves(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -222,7 +244,9 @@ def test_a_server_beside_the_training_takes_what_that_leaves(place: Path, monkey
     device = torch.device("cuda", 0)  # of the training: a policy that is divided comes as a copy on the CPU
     assert arguments() == ("--gpu-memory-utilization", "0.72", "--enable-sleep-mode")  # (60 - 2) / 80
     monkeypatch.setattr(
-        policy_server, "estimate", lambda *a, **k: MemoryEstimate({"weights": 9e9, "gradients": 8 * 2**30, "activations": 16 * 2**30}, 0.0)
+        policy_server,
+        "estimate",
+        lambda *a, **k: MemoryEstimate({"weights": 9e9, "gradients": 8 * 2**30, "activations": 16 * 2**30}, 0.0),
     )
     assert arguments("rollout.asynchronous=true", "method.importance_cap=2") == ("--gpu-memory-utilization", "0.42")
 
@@ -235,14 +259,22 @@ def test_an_adapter_is_served_in_the_weights(asynchronous: bool, place: Path, fa
     seen: list[dict[str, torch.Tensor]] = []
     own = side.read
     side.read = lambda folder: (seen.append(load_file(folder / "model.safetensors")), own(folder))[1]  # type: ignore[method-assign]
-    more = ("lora.rank=2", "lora.alpha=8", "lr=5e-2", *(("rollout.asynchronous=true", "method.importance_cap=2") if asynchronous else ()))
+    more = (
+        "lora.rank=2",
+        "lora.alpha=8",
+        "lr=5e-2",
+        *(("rollout.asynchronous=true", "method.importance_cap=2") if asynchronous else ()),
+    )
     assert runs.train(served(place, fake, *more)) == 0
     rows = [row for row in runs.rows(place / "run") if row["kind"] == "train"]
     assert rows[0]["sampler_gap"] < 1e-4 and all(
         (row["sampler_gap"] > 1e-3) if asynchronous else (row["sampler_gap"] < 1e-4) for row in rows[1:]
     )
     assert rows[-1]["kl_response_k3"] > 1e-3 and all(row["kl_response_k3"] >= 0 for row in rows)
-    plain, last = load_file(place / "model" / "model.safetensors"), load_file(place / "run" / "final" / "model.safetensors")
+    plain, last = (
+        load_file(place / "model" / "model.safetensors"),
+        load_file(place / "run" / "final" / "model.safetensors"),
+    )
     for pushed in seen:
         assert pushed.keys() == plain.keys()
         assert torch.equal(pushed["model.embed_tokens.weight"], plain["model.embed_tokens.weight"])

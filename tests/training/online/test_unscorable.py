@@ -66,11 +66,15 @@ def collect(run: OnlineSteps, unknown: Callable[[int, Example], Sequence[int]]) 
 
 @pytest.mark.few(5)
 @pytest.mark.parametrize("case", CASES)
-def test_with_a_response_that_cannot_be_scored_a_rollout_teaches_what_it_would_without(case: str, place: Path, tmp_path: Path) -> None:
+def test_with_a_response_that_cannot_be_scored_a_rollout_teaches_what_it_would_without(
+    case: str, place: Path, tmp_path: Path
+) -> None:
     """Of four responses one has no score, of each prompt another one: advantages, returns and gradient are those of three."""
     name, more = CASES[case]
     other = tiny.save(tmp_path / "other", seed=9, scale=3.0)
-    base = [word.format(place=place) for word in ("rollout.prompts=4", "prompts_per_step=4", f"reference={other}", *more)]
+    base = [
+        word.format(place=place) for word in ("rollout.prompts=4", "prompts_per_step=4", f"reference={other}", *more)
+    ]
     start: dict[str, Any] = {}
 
     def moved(run: OnlineSteps) -> None:
@@ -123,16 +127,31 @@ def test_with_a_response_that_cannot_be_scored_a_rollout_teaches_what_it_would_w
     assert start.keys() == expected.keys() and any(one.abs().max() > 1e-5 for one in expected.values())
     for key, one in expected.items():
         size = one.abs().max().clamp(min=1e-6)
-        torch.testing.assert_close(start[key] / size, one / size, atol=5e-4, rtol=0, msg=lambda said, key=key: f"{key}: {said}")
-    figures = ("score", "score_std", "score_min", "score_max", "equal_scores", "explained_variance", "dense_reward", "scores_mean")
+        torch.testing.assert_close(
+            start[key] / size, one / size, atol=5e-4, rtol=0, msg=lambda said, key=key: f"{key}: {said}"
+        )
+    figures = (
+        "score",
+        "score_std",
+        "score_min",
+        "score_max",
+        "equal_scores",
+        "explained_variance",
+        "dense_reward",
+        "scores_mean",
+    )
     for key in figures:
-        assert four.metrics.get(key) == (pytest.approx(three.metrics[key], abs=1e-5) if key in three.metrics else None), key
+        assert four.metrics.get(key) == (
+            pytest.approx(three.metrics[key], abs=1e-5) if key in three.metrics else None
+        ), key
     assert (four.metrics["unscorable"], three.metrics["unscorable"]) == (0.25, 0.0)
 
 
 @pytest.mark.few(3)
 @pytest.mark.parametrize("name", ONLINE)
-def test_a_prompt_of_which_one_or_none_can_be_scored_is_like_any_that_teaches_nothing(name: str, place: Path, tmp_path: Path) -> None:
+def test_a_prompt_of_which_one_or_none_can_be_scored_is_like_any_that_teaches_nothing(
+    name: str, place: Path, tmp_path: Path
+) -> None:
     """Whatever is known of one prompt, nothing is NaN; where responses are compared, one alone has an advantage of 0."""
     off = () if name in ("grpo", "gspo", "cispo") else ("method.kl=0",)
     off += (f"reference={tiny.save(tmp_path / 'other', seed=9)}",)
@@ -170,21 +189,32 @@ def test_where_nothing_can_be_scored_nothing_moves(name: str, place: Path, tmp_p
         "best_mode=max",
     )
     rows = small.trained(place, tmp_path / "run", name, *more, *(("method.kl=0.2",) if name != "ppo" else ()))
-    assert all(row["loss"] == 0.0 and row["grad_norm"] == 0.0 and row["taken"] and row["unscorable"] == 1.0 for row in rows)
+    assert all(
+        row["loss"] == 0.0 and row["grad_norm"] == 0.0 and row["taken"] and row["unscorable"] == 1.0 for row in rows
+    )
     assert not any("score" in row for row in rows)
     held = [row for row in small.read_metrics(tmp_path / "run" / "metrics.jsonl") if row["kind"] == "eval"]
     assert held and all(row["unscorable"] == 1.0 and "score" not in row for row in held)
-    started, ended = load_file(place / "model" / "model.safetensors"), load_file(tmp_path / "run" / "final" / "model.safetensors")
+    started, ended = (
+        load_file(place / "model" / "model.safetensors"),
+        load_file(tmp_path / "run" / "final" / "model.safetensors"),
+    )
     assert all(torch.equal(started[key], ended[key]) for key in ended)
     one, two = (load_file(tmp_path / "run" / "checkpoints" / f"step-0000000{n}" / "model.safetensors") for n in (1, 2))
     assert all(torch.equal(one[key], two[key]) for key in one)
 
 
-def test_without_a_score_of_the_likeliest_response_there_is_nothing_to_compare_with(place: Path, tmp_path: Path) -> None:
-    with small.opened(place, tmp_path / "run", "remax", "rollout.prompts=4", "prompts_per_step=4", "rollout.n=2", "method.kl=0") as run:
+def test_without_a_score_of_the_likeliest_response_there_is_nothing_to_compare_with(
+    place: Path, tmp_path: Path
+) -> None:
+    with small.opened(
+        place, tmp_path / "run", "remax", "rollout.prompts=4", "prompts_per_step=4", "rollout.n=2", "method.kl=0"
+    ) as run:
         own = judge(lambda at, example: []).judge
         scores = lambda e: [score + n for n, score in enumerate(own([e])[0])]  # no two responses alike
-        said = lambda examples: [[None] if len(e.responses) == 1 and at < 2 else scores(e) for at, e in enumerate(examples)]
+        said = lambda examples: [
+            [None] if len(e.responses) == 1 and at < 2 else scores(e) for at, e in enumerate(examples)
+        ]
         run.judges.judge = Opened(said, {})
         found = small.rollout(run)
     moved = [any(a.any() for a in record.token_values["advantages"]) for record in found.records]
@@ -194,7 +224,13 @@ def test_without_a_score_of_the_likeliest_response_there_is_nothing_to_compare_w
 def test_prompts_are_replaced_where_the_known_scores_are_all_the_same(place: Path, tmp_path: Path) -> None:
     """Also where only one or none is known; one without a score beside two that differ stays."""
     body = "n = len(response.text)\n    last = example.prompt[-1].content\n    return None if n % 2 else 1.0 if 'again' not in last else n"
-    more = (rule(tmp_path / "rule.py", body), "method.redraw=9", "rollout.n=4", "rollout.prompts=2", "method.missing_eos=keep")
+    more = (
+        rule(tmp_path / "rule.py", body),
+        "method.redraw=9",
+        "rollout.n=4",
+        "rollout.prompts=2",
+        "method.missing_eos=keep",
+    )
     with small.opened(place, tmp_path / "run", "grpo", *more, "eval_fraction=0") as run:
         found = small.rollout(run)
     asked = {example.id: example.prompt[-1].content for example in run.prompts}
@@ -206,7 +242,9 @@ def test_prompts_are_replaced_where_the_known_scores_are_all_the_same(place: Pat
 
 def test_a_prompt_is_uneven_where_two_known_scores_differ() -> None:
     nan = math.nan
-    scores = np.array([[1.0, nan, 2.0], [nan, nan, 2.0], [1.0, nan, 1.0], [nan, nan, nan], [1.0, 2.0, 2.0], [3.0, 3.0, 3.0]])
+    scores = np.array(
+        [[1.0, nan, 2.0], [nan, nan, 2.0], [1.0, nan, 1.0], [nan, nan, nan], [1.0, 2.0, 2.0], [3.0, 3.0, 3.0]]
+    )
     tokenized = [dataclasses.replace(tiny.record(2, (1, 1, 1)), scores=row) for row in scores]
     assert [Judged(Example("", ()), record).differs for record in tokenized] == [True, False, False, False, True, False]
 
@@ -261,8 +299,14 @@ NONE = "return None if len(response.text) % 3 == 0 else len(response.text) / 9"
 def test_killed_with_nulls_under_way_every_byte_is_the_same(
     name: str, places: tuple[str, ...], place: Path, tmp_path: Path
 ) -> None:
-    more = ("rollout.prompts=3", "method.redraw=1") if name == "grpo" else ("rollout.prompts=4", "rollout.n=2", "method.normalise=running")
-    words = lambda run: small.words(place, tmp_path / run, name, rule(tmp_path / "rule.py", NONE), *more, "eval_every=2", "epochs=2")
+    more = (
+        ("rollout.prompts=3", "method.redraw=1")
+        if name == "grpo"
+        else ("rollout.prompts=4", "rollout.n=2", "method.normalise=running")
+    )
+    words = lambda run: small.words(
+        place, tmp_path / run, name, rule(tmp_path / "rule.py", NONE), *more, "eval_every=2", "epochs=2"
+    )
     log = tmp_path / "log"
     assert runs.run(words("whole"), log) == 0, log.read_text()
     for at in places:
@@ -299,24 +343,40 @@ def test_a_run_whose_scores_never_differ_says_that_no_weight_changed(
     (tmp_path / "some.py").write_text(
         "def rule(example, response):\n    return (example.prompt[-1].content[-2] in '02468') * len(response.text)\n"
     )
-    rows = small.trained(place, tmp_path / "same", method, f"judge={tmp_path}/same.py:rule", "method.missing_eos=keep", "max_steps=2")
+    rows = small.trained(
+        place, tmp_path / "same", method, f"judge={tmp_path}/same.py:rule", "method.missing_eos=keep", "max_steps=2"
+    )
     said = capfd.readouterr().err
     assert NOTHING in said and "100% of the prompts with the same score for all responses" in said
     assert [row["grad_norm"] for row in rows] == [0.0, 0.0]
-    before, after = (load_file(folder / "model.safetensors") for folder in (place / "model", tmp_path / "same" / "final"))
+    before, after = (
+        load_file(folder / "model.safetensors") for folder in (place / "model", tmp_path / "same" / "final")
+    )
     assert all(torch.equal(after[name], before[name]) for name in after)
-    small.trained(place, tmp_path / "cut", method, f"judge={tmp_path}/same.py:rule", "max_steps=2")  # cut responses lose a point
+    small.trained(
+        place, tmp_path / "cut", method, f"judge={tmp_path}/same.py:rule", "max_steps=2"
+    )  # cut responses lose a point
     assert "The judge taught nothing" in capfd.readouterr().err
-    every = (f"judge={tmp_path}/some.py:rule", "eval_fraction=0", "prompts_per_step=9", "tokens_per_microbatch=800", "max_steps=1")
+    every = (
+        f"judge={tmp_path}/some.py:rule",
+        "eval_fraction=0",
+        "prompts_per_step=9",
+        "tokens_per_microbatch=800",
+        "max_steps=1",
+    )
     (row,) = small.trained(place, tmp_path / "some", method, *every)
     said = capfd.readouterr().err
     assert "so none was better" not in said and row["grad_norm"] > 0 and 0 < row["equal_scores"] < 1
     assert f"{row['equal_scores']:.0%} of the prompts with the same score for all responses" in said
 
 
-def test_a_rollout_in_which_every_response_is_masked_is_reported(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_rollout_in_which_every_response_is_masked_is_reported(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     place = small.place(tmp_path, ends=-20.0)  # a model that never ends its turn
-    (tmp_path / "length.py").write_text("def rule(example, response):\n    return float(sum(map(ord, response.text)))\n")
+    (tmp_path / "length.py").write_text(
+        "def rule(example, response):\n    return float(sum(map(ord, response.text)))\n"
+    )
     settings = (f"judge={tmp_path}/length.py:rule", "rollout.max_new_tokens=1", "max_steps=1")
     (row,) = small.trained(place, tmp_path / "masked", "grpo", *settings, "method.missing_eos=mask")
     assert (row["finished"], row["grad_norm"]) == (0, 0)

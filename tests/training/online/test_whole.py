@@ -49,7 +49,9 @@ def responses(found: Rollout) -> list[dict[str, Any]]:
     for record in found.records:
         for n in range(len(record.responses)):
             told = {name: [float(x) for x in values[n]] for name, values in record.token_values.items()}
-            rows.append({"prompt": record.id, "score": float(record.scores[n]), "weight": float(record.weights[n]), **told})
+            rows.append(
+                {"prompt": record.id, "score": float(record.scores[n]), "weight": float(record.weights[n]), **told}
+            )
     return rows
 
 
@@ -84,7 +86,13 @@ def other(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(("weigh", "cut"), [("token", "subtract"), ("response", "mask"), ("budget", "mask")])
 def test_no_cut_of_a_step_changes_the_gradient(weigh: str, cut: str, place: Path, other: Path, tmp_path: Path) -> None:
     """Ragged lengths, cut responses, several steps a rollout; and the normaliser is the formula's, by loops."""
-    more = ("rollout.prompts=5", f"method.loss_average={weigh}", f"method.missing_eos={cut}", "method.kl=0.2", f"reference={other}")
+    more = (
+        "rollout.prompts=5",
+        f"method.loss_average={weigh}",
+        f"method.missing_eos={cut}",
+        "method.kl=0.2",
+        f"reference={other}",
+    )
     with small.opened(place, tmp_path / "run", "grpo", *more, "prompts_per_step=3", "rollout.n=4") as run:
         found = small.rollout(run)
         lengths = {len(r) for t in found.records for r in t.responses}
@@ -107,7 +115,9 @@ def test_no_cut_of_a_step_changes_the_gradient(weigh: str, cut: str, place: Path
 def _grpo_by_loops(run: OnlineSteps, tokenized: list[TokenizedRecord], weigh: str, cut: str, reference: Any) -> float:
     """Clipped loss and 0.2 k3 of every token, put together as the papers do."""
     plain = tiny.model()
-    plain.load_state_dict({name.removeprefix("backbone.hf."): p for name, p in run.learner.model.state_dict().items()}, strict=False)
+    plain.load_state_dict(
+        {name.removeprefix("backbone.hf."): p for name, p in run.learner.model.state_dict().items()}, strict=False
+    )
     sums, counts, total = [], [], 0
     with torch.no_grad():
         for record in tokenized:
@@ -128,7 +138,9 @@ def _grpo_by_loops(run: OnlineSteps, tokenized: list[TokenizedRecord], weigh: st
     return sum(sums) / len(sums) / 8
 
 
-@pytest.mark.parametrize(("method", "cut"), [("ppo", "mask"), ("reinforce++", "subtract"), ("reinforce++_baseline", "mask")])
+@pytest.mark.parametrize(
+    ("method", "cut"), [("ppo", "mask"), ("reinforce++", "subtract"), ("reinforce++_baseline", "mask")]
+)
 def test_whitening_counts_the_tokens_that_are_learned_and_no_other(
     method: str, cut: str, place: Path, tmp_path: Path
 ) -> None:
@@ -142,10 +154,21 @@ def test_whitening_counts_the_tokens_that_are_learned_and_no_other(
 
 
 @pytest.mark.few(1)
-@pytest.mark.parametrize("more", [(), ("method.k_step=2",), ("method.whiten=false", "method.gamma=1.0")], ids=["gae", "k-step", "plain"])
-def test_ppo_s_advantages_and_returns_are_those_of_loops(more: tuple[str, ...], place: Path, other: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "more", [(), ("method.k_step=2",), ("method.whiten=false", "method.gamma=1.0")], ids=["gae", "k-step", "plain"]
+)
+def test_ppo_s_advantages_and_returns_are_those_of_loops(
+    more: tuple[str, ...], place: Path, other: Path, tmp_path: Path
+) -> None:
     """A whole rollout, from the scores in the journal to what each token is told."""
-    base = ("rollout.prompts=4", "rollout.n=2", "method.kl=0.3", f"reference={other}", "method.gamma=0.9", "method.lam=0.8")
+    base = (
+        "rollout.prompts=4",
+        "rollout.n=2",
+        "method.kl=0.3",
+        f"reference={other}",
+        "method.gamma=0.9",
+        "method.lam=0.8",
+    )
     base = base[:5] if any("k_step" in word for word in more) else base
     with small.opened(place, tmp_path / "run", "ppo", *base, *more) as run:
         _scale_head(run)
@@ -175,7 +198,9 @@ def test_ppo_s_advantages_and_returns_are_those_of_loops(more: tuple[str, ...], 
     assert np.concatenate([row["advantages"] for row in rows]) == pytest.approx(flat, abs=1e-6)
     returns, values = (np.concatenate([row[name] for row in rows]) for name in ("returns", "values"))
     assert values.std() > 0.01
-    assert rollout.metrics["explained_variance"] == pytest.approx(1 - (returns - values).var() / returns.var(), abs=1e-4)
+    assert rollout.metrics["explained_variance"] == pytest.approx(
+        1 - (returns - values).var() / returns.var(), abs=1e-4
+    )
 
 
 def _scale_head(run: OnlineSteps) -> None:
@@ -187,7 +212,14 @@ def _scale_head(run: OnlineSteps) -> None:
 
 def test_ppo_s_losses_are_those_of_loops_and_plain_transformers(place: Path, tmp_path: Path) -> None:
     """The second step of a rollout, whose ratios are not 1 and whose values have moved, at a temperature."""
-    more = ("rollout.prompts=4", "rollout.n=2", "rollout.temperature=1.3", "lr=3e-3", "method.value_weight=0.7", "method.entropy=0.01")
+    more = (
+        "rollout.prompts=4",
+        "rollout.n=2",
+        "rollout.temperature=1.3",
+        "lr=3e-3",
+        "method.value_weight=0.7",
+        "method.entropy=0.01",
+    )
     with small.opened(place, tmp_path / "run", "ppo", *more) as run:
         _scale_head(run)
         learner, actor = run.learner, run.learner.actor
@@ -196,7 +228,9 @@ def test_ppo_s_losses_are_those_of_loops_and_plain_transformers(place: Path, tmp
         ours = float(sum(loss.detach() for loss, _ in learner.losses(second, 1, lambda: False)))
         plain, trunk = tiny.model(), tiny.model()
         for into, start in ((plain, "backbone.hf."), (trunk, "critic.backbone.hf.")):
-            into.load_state_dict({k.removeprefix(start): v for k, v in actor.state_dict().items() if k.startswith(start)})
+            into.load_state_dict(
+                {k.removeprefix(start): v for k, v in actor.state_dict().items() if k.startswith(start)}
+            )
         policy, value, bonus, clipped, moved = [], [], [], 0, 0.0
         with torch.no_grad():
             for record in second:
@@ -229,15 +263,33 @@ PULLS = {
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", [pytest.param(name, marks=() if name in ("ppo", "grpo, k3") else pytest.mark.slow) for name in PULLS])
-def test_the_penalty_alone_moves_the_policy_to_the_reference(name: str, place: Path, other: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in ("ppo", "grpo, k3") else pytest.mark.slow) for name in PULLS]
+)
+def test_the_penalty_alone_moves_the_policy_to_the_reference(
+    name: str, place: Path, other: Path, tmp_path: Path
+) -> None:
     """In the reward and in the loss; every response scores the same, so nothing else moves it."""
     rule = tmp_path / "rule.py"
     rule.write_text("def rule(example, response):\n    return 0.0\n")
     prompts = "4" if name == "ppo" else "2"
-    more = (f"judge={rule}:rule", f"reference={other}", "rollout.n=16", "method.missing_eos=keep", "max_steps=14", "lr=1e-2")
+    more = (
+        f"judge={rule}:rule",
+        f"reference={other}",
+        "rollout.n=16",
+        "method.missing_eos=keep",
+        "max_steps=14",
+        "lr=1e-2",
+    )
     rows = small.trained(
-        place, tmp_path / "run", name.split(",")[0], *more, *PULLS[name], f"rollout.prompts={prompts}", "epochs=9", "eval_fraction=0"
+        place,
+        tmp_path / "run",
+        name.split(",")[0],
+        *more,
+        *PULLS[name],
+        f"rollout.prompts={prompts}",
+        "epochs=9",
+        "eval_fraction=0",
     )
     far = [row["kl_response_k3"] for row in rows if "kl_response_k3" in row]
     assert np.mean(far[-3:]) < 0.8 * far[0], far
@@ -247,11 +299,20 @@ def test_the_penalty_s_gradient_is_that_of_finite_differences(place: Path, other
     """k2 in the loss: one step down its gradient brings the policy nearer, over the whole vocabulary at every state."""
     rule = tmp_path / "rule.py"
     rule.write_text("def rule(example, response):\n    return 0.0\n")
-    more = (f"judge={rule}:rule", f"reference={other}", "method.kl=1.0", "method.kl_loss=k2", "rollout.n=24", "method.missing_eos=keep")
+    more = (
+        f"judge={rule}:rule",
+        f"reference={other}",
+        "method.kl=1.0",
+        "method.kl_loss=k2",
+        "rollout.n=24",
+        "method.missing_eos=keep",
+    )
     with small.opened(place, tmp_path / "run", "grpo", *more, "prompts_per_step=4") as run:
         found = small.rollout(run)
         learner = run.learner
-        value = lambda: float(sum(loss.detach().double() for loss, _ in learner.losses(found.records, 0, lambda: False)))
+        value = lambda: float(
+            sum(loss.detach().double() for loss, _ in learner.losses(found.records, 0, lambda: False))
+        )
         grads = gradient(run, found.records, 10_000)
         name = "backbone.hf.model.layers.1.mlp.down_proj.weight"
         parameter, grad = learner.parameters[name], grads[name]
@@ -273,11 +334,15 @@ def test_the_kl_that_is_logged_is_the_one_that_is_used(place: Path, other: Path,
     rows = responses(found)
     taken = np.mean([row["score"] - row["advantages"][0] for row in rows])
     assert taken == pytest.approx(0.7 * found.metrics["kl_response"], abs=1e-9) and abs(taken) > 0.1
-    with small.opened(place, tmp_path / "other", "grpo", "method.kl=0.7", f"reference={other}", "prompts_per_step=4") as run:
+    with small.opened(
+        place, tmp_path / "other", "grpo", "method.kl=0.7", f"reference={other}", "prompts_per_step=4"
+    ) as run:
         found = small.rollout(run)
         flat = [_without_advantage(record) for record in found.records]
         step = run.learner.step(flat, 0)
-        known = [zip(t.token_values["sampler_logprobs"], t.token_values["reference_logprobs"], strict=True) for t in flat]
+        known = [
+            zip(t.token_values["sampler_logprobs"], t.token_values["reference_logprobs"], strict=True) for t in flat
+        ]
         gaps = np.concatenate([old - reference for pairs in known for old, reference in pairs])
     assert step.loss == pytest.approx(0.7 * step.metrics["kl_loss"], rel=1e-5)
     assert step.metrics["kl"] == pytest.approx(gaps.mean(), abs=1e-5)
@@ -287,7 +352,10 @@ def test_the_kl_that_is_logged_is_the_one_that_is_used(place: Path, other: Path,
 def _without_advantage(record: TokenizedRecord) -> TokenizedRecord:
     from dataclasses import replace
 
-    return replace(record, token_values={**record.token_values, "advantages": tuple(0 * one for one in record.token_values["advantages"])})
+    return replace(
+        record,
+        token_values={**record.token_values, "advantages": tuple(0 * one for one in record.token_values["advantages"])},
+    )
 
 
 @pytest.mark.parametrize(("method", "lora"), [("ppo", ()), ("grpo", LORA)])
@@ -306,19 +374,32 @@ def test_the_reward_stands_on_the_last_token_and_0_is_a_reward(mode: str, place:
     """Half the weight a token further away from the last: the place shows in every advantage, of responses that ended and were cut."""
     rule = tmp_path / "rule.py"
     rule.write_text("def rule(example, response):\n    return float(len(response.text) % 3)\n")
-    more = (f"judge={rule}:rule", "method.kl=0", "method.gamma=0.5", f"method.missing_eos={mode}", "rollout.n=6", "rollout.prompts=6")
+    more = (
+        f"judge={rule}:rule",
+        "method.kl=0",
+        "method.gamma=0.5",
+        f"method.missing_eos={mode}",
+        "rollout.n=6",
+        "rollout.prompts=6",
+    )
     with small.opened(place, tmp_path / "run", "reinforce", *more) as run:
         found = small.rollout(run)
     raw = [s for line in small.lines(tmp_path / "run", 1, "scores") for s in line["scores"]]
     finished = [f for record in found.records for f in record.finished]
-    assert {(s == 0, f) for s, f in zip(raw, finished, strict=True)} == {(a, b) for a in (True, False) for b in (True, False)}
+    assert {(s == 0, f) for s, f in zip(raw, finished, strict=True)} == {
+        (a, b) for a in (True, False) for b in (True, False)
+    }
     for row, score, ended in zip(responses(found), raw, finished, strict=True):
         counted = score - (0.0 if ended or mode == "keep" else 1.0)
         length = len(row["advantages"])
         assert row["advantages"] == pytest.approx([counted * 0.5 ** (length - 1 - t) for t in range(length)], abs=1e-12)
     for record in found.records:
-        assert [len(r) < 8 for r in record.responses] == [f and len(r) < 8 for f, r in zip(record.finished, record.responses, strict=True)]
-        assert all((r[-1] == 2) == f for f, r in zip(record.finished, record.responses, strict=True)), "its own end, and none that was cut"
+        assert [len(r) < 8 for r in record.responses] == [
+            f and len(r) < 8 for f, r in zip(record.finished, record.responses, strict=True)
+        ]
+        assert all((r[-1] == 2) == f for f, r in zip(record.finished, record.responses, strict=True)), (
+            "its own end, and none that was cut"
+        )
 
 
 @pytest.mark.parametrize("method", ["grpo", "rloo"])
@@ -342,7 +423,9 @@ def test_a_score_of_0_counts_in_its_group(method: str, place: Path, tmp_path: Pa
 
 
 @pytest.mark.parametrize(("seed", "more"), [(0, ()), (1, ("method.redraw=2",))], ids=["plain", "redrawn"])
-def test_a_group_is_one_prompt_s_whatever_the_shuffle(seed: int, more: tuple[str, ...], place: Path, tmp_path: Path) -> None:
+def test_a_group_is_one_prompt_s_whatever_the_shuffle(
+    seed: int, more: tuple[str, ...], place: Path, tmp_path: Path
+) -> None:
     """The score tells of prompt and response; it is computed again here from each record's own tokens."""
     rule = tmp_path / "rule.py"
     rule.write_text(
@@ -358,7 +441,9 @@ def test_a_group_is_one_prompt_s_whatever_the_shuffle(seed: int, more: tuple[str
         for record in found.records:
             assert list(record.prompt) == encoded[record.id]
             last = by_id[record.id].prompt[-1].content[-2]
-            scores = np.array([(ord(last) * 31 + len(whole_letters(decode(r)).strip()) * 7) % 5 // 2 * 1.0 for r in record.responses])
+            scores = np.array(
+                [(ord(last) * 31 + len(whole_letters(decode(r)).strip()) * 7) % 5 // 2 * 1.0 for r in record.responses]
+            )
             assert [float(s) for s in record.scores] == scores.tolist()
             expected = (scores - scores.mean()) / (scores.std(ddof=1) + 1e-4)
             assert [float(a[0]) for a in record.token_values["advantages"]] == pytest.approx(expected, abs=1e-9)
@@ -382,7 +467,9 @@ def test_a_prompt_that_comes_twice_in_a_rollout_is_answered_twice(place: Path, t
 
 def test_a_stop_text_is_left_out_of_what_is_judged_and_stays_so_after_a_kill(place: Path, tmp_path: Path) -> None:
     """The judge reads the text before the stop; the tokens that made it are learned all the same."""
-    with small.opened(place, tmp_path / "run", "grpo", "rollout.stop=[a,e,n]", "rollout.n=12", "prompts_per_step=4") as run:
+    with small.opened(
+        place, tmp_path / "run", "grpo", "rollout.stop=[a,e,n]", "rollout.n=12", "prompts_per_step=4"
+    ) as run:
         small.rollout(run)
         decode = run.tokenizer.decode
     lines = sorted(small.lines(tmp_path / "run"), key=lambda one: (int(one["prompt"]), one["number"]))
@@ -397,7 +484,11 @@ def test_a_stop_text_is_left_out_of_what_is_judged_and_stays_so_after_a_kill(pla
 def test_what_is_saved_is_a_plain_model_of_the_policy_alone(place: Path, tmp_path: Path) -> None:
     small.trained(place, tmp_path / "run", "ppo", "max_steps=2", "rollout.n=1", "rollout.prompts=4")
     plain = AutoModelForCausalLM.from_pretrained(tmp_path / "run" / "final")
-    assert {name for name in load_file(tmp_path / "run" / "final" / "model.safetensors") if "critic" in name or "value" in name} == set()
+    assert {
+        name
+        for name in load_file(tmp_path / "run" / "final" / "model.safetensors")
+        if "critic" in name or "value" in name
+    } == set()
     state = load_file(tmp_path / "run" / "checkpoints" / "step-00000002" / "model.safetensors")
     for name, value in plain.state_dict().items():
         if f"backbone.hf.{name}" in state:

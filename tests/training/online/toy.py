@@ -59,7 +59,9 @@ def tokenizer() -> PreTrainedTokenizerFast:
 
 def place(folder: Path, scale: float = 1.0) -> Path:
     """The model, its prompts and the rule in a folder."""
-    tiny.model(vocab_size=len(VOCABULARY), num_hidden_layers=1, scale=scale, tie_word_embeddings=False).save_pretrained(folder / "model")
+    tiny.model(vocab_size=len(VOCABULARY), num_hidden_layers=1, scale=scale, tie_word_embeddings=False).save_pretrained(
+        folder / "model"
+    )
     tokenizer().save_pretrained(folder / "model")
     rows = [{"messages": [{"role": "user", "content": prompt}]} for prompt in PROMPTS]
     (folder / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -99,7 +101,9 @@ def exact(model: Path, temperature: float = 1.0) -> Exact:
     words, causal = tokenizer(), AutoModelForCausalLM.from_pretrained(model).double().eval()
     first, second = [], []
     for prompt in PROMPTS:
-        text = words.apply_chat_template([{"role": "user", "content": prompt}], tokenize=False, add_generation_prompt=True)
+        text = words.apply_chat_template(
+            [{"role": "user", "content": prompt}], tokenize=False, add_generation_prompt=True
+        )
         ids = words(text, add_special_tokens=False).input_ids
         rows = torch.tensor([[*ids, token] for token in range(len(VOCABULARY))])
         logp = (causal(rows).logits / temperature).log_softmax(-1)

@@ -29,7 +29,9 @@ def test_the_penalty_by_hand() -> None:
     assert [r.score for r in made.responses] == pytest.approx([0.6, 0.8, 1.0])
     assert [(r.meta[JUDGED], r.meta[DIVERGENCE]) for r in made.responses] == [(1.0, 4.0), (0.9, 1.0), (0.8, -2.0)]
     options = {"only_finished": False}
-    best = lambda **more: [r.text for e in RaftOptions(**options, **more).select([made], 0).examples for r in e.responses]
+    best = lambda **more: [
+        r.text for e in RaftOptions(**options, **more).select([made], 0).examples for r in e.responses
+    ]
     assert best() == ["r2"]
     assert best(at_least=0.85) == ["r1"], "a bar is the judge's"
     assert best(ranking="global", share=0.67, at_least=0.85) == ["r1"]
@@ -41,7 +43,9 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.long
-def test_responses_are_ranked_by_what_plain_transformers_says_and_a_kill_changes_nothing(place: Path, tmp_path: Path) -> None:
+def test_responses_are_ranked_by_what_plain_transformers_says_and_a_kill_changes_nothing(
+    place: Path, tmp_path: Path
+) -> None:
     output, log = tmp_path / "run", tmp_path / "log"
     command = words(place, output, "raft", "method.kl=0.05", "keep_models=true", "eval_fraction=0", "lr=0.02")
     assert runs.run(command, log, failpoint="round.penalised:kill:2") == -9, log.read_text()
@@ -51,7 +55,10 @@ def test_responses_are_ranked_by_what_plain_transformers_says_and_a_kill_changes
         "round 1 draws from the reference"
     )
     tokenizer = load.load_tokenizer(load.locate(str(place / "model")))
-    sides = [AutoModelForCausalLM.from_pretrained(path).float().eval() for path in (output / "rounds/1/train/final", place / "model")]
+    sides = [
+        AutoModelForCausalLM.from_pretrained(path).float().eval()
+        for path in (output / "rounds/1/train/final", place / "model")
+    ]
     moved = []
     scored = formats.read(output / "rounds/2/scored.jsonl").examples
     ranked = formats.read(output / "rounds/2/penalised.jsonl").examples

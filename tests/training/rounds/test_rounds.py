@@ -57,7 +57,10 @@ def whole(place: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_each_round_learns_the_best_of_what_the_model_before_it_wrote(whole: Path) -> None:
     for number in (1, 2):
-        scored, selected = texts(whole / f"rounds/{number}/scored.jsonl"), texts(whole / f"rounds/{number}/selected.jsonl")
+        scored, selected = (
+            texts(whole / f"rounds/{number}/scored.jsonl"),
+            texts(whole / f"rounds/{number}/selected.jsonl"),
+        )
         assert len(scored) == len(selected) == 7 and all(len(one) == 4 for one in scored)
         for all_of, kept in zip(scored, selected, strict=True):
             assert kept == [max(all_of, key=lambda one: one[1])]
@@ -69,7 +72,13 @@ def test_each_round_learns_the_best_of_what_the_model_before_it_wrote(whole: Pat
     held = {formats.prompt_key(e) for e in formats.read(whole / "evaluation/0/scored.jsonl").examples}
     assert len(held) == 3 and not prompts & held
     rows = read_metrics(whole / "metrics.jsonl")
-    assert [(row["kind"], row["step"]) for row in rows] == [("eval", 0), ("train", 1), ("eval", 1), ("train", 2), ("eval", 2)]
+    assert [(row["kind"], row["step"]) for row in rows] == [
+        ("eval", 0),
+        ("train", 1),
+        ("eval", 1),
+        ("train", 2),
+        ("eval", 2),
+    ]
 
 
 NONE = "def rule(example, response):\n    n = len(response.text)\n    return None if n % 3 == 0 or {more} else n\n"
@@ -80,7 +89,11 @@ NONE = "def rule(example, response):\n    n = len(response.text)\n    return Non
 def test_a_response_that_cannot_be_scored_is_never_learned(method: str, place: Path, tmp_path: Path) -> None:
     """Nor is it compared, nor does a held-out prompt count of which no response has a score."""
     (tmp_path / "none.py").write_text(NONE.format(more="example.prompt[-1].content.endswith(('1!', '2!', '3!'))"))
-    more = (f"judge={tmp_path}/none.py:rule", "rounds=1", *(("method.kl=0.1", "reference=null") if method == "raft" else ()))
+    more = (
+        f"judge={tmp_path}/none.py:rule",
+        "rounds=1",
+        *(("method.kl=0.1", "reference=null") if method == "raft" else ()),
+    )
     run_of = tmp_path / "run"
     assert runs.train(words(place, run_of, method, *more)) == 0
     scored = [r for e in formats.read(run_of / "rounds/1/scored.jsonl").examples for r in e.responses]
@@ -88,16 +101,22 @@ def test_a_response_that_cannot_be_scored_is_never_learned(method: str, place: P
     chosen = [r for e in formats.read(run_of / "rounds/1/selected.jsonl").examples for r in e.responses]
     assert without and chosen and not {r.text for r in chosen} & without
     row = next(row for row in read_metrics(run_of / "metrics.jsonl") if row["kind"] == "train")
-    assert row["unscorable"] == pytest.approx(np.mean([r.score is None for r in scored])) and row["responses"] == len(scored)
+    assert row["unscorable"] == pytest.approx(np.mean([r.score is None for r in scored])) and row["responses"] == len(
+        scored
+    )
     assert row["score_sampled"] == pytest.approx(np.mean([r.score for r in scored if r.score is not None]))
     for number in (0, 1):
         held = formats.read(run_of / f"evaluation/{number}/scored.jsonl").examples
         means = [np.mean(known) for e in held if (known := [r.score for r in e.responses if r.score is not None])]
         facts = json.loads((run_of / f"evaluation/{number}/facts.json").read_text())
-        assert facts.get("score") == (pytest.approx(np.mean(means)) if means else None) and len(facts["scores"]) == len(held)
+        assert facts.get("score") == (pytest.approx(np.mean(means)) if means else None) and len(facts["scores"]) == len(
+            held
+        )
 
 
-def test_a_round_of_which_nothing_can_be_scored_is_one_line(place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_round_of_which_nothing_can_be_scored_is_one_line(
+    place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "none.py").write_text(NONE.format(more="True"))
     assert run(["train", *words(place, tmp_path / "run", "raft", f"judge={tmp_path}/none.py:rule")]) == 2
     assert "could score none of the 28 responses of round 1" in capfd.readouterr().err
@@ -106,10 +125,18 @@ def test_a_round_of_which_nothing_can_be_scored_is_one_line(place: Path, tmp_pat
 
 def test_what_is_left_behind(whole: Path) -> None:
     AutoModelForCausalLM.from_pretrained(whole / "final")
-    assert not (whole / "rounds/1/train/final").exists() and not list(whole.rglob("checkpoints/step*")), "no old weights"
+    assert not (whole / "rounds/1/train/final").exists() and not list(whole.rglob("checkpoints/step*")), (
+        "no old weights"
+    )
     assert not list(whole.rglob("*.partial"))
     rows = read_metrics(whole / "metrics.jsonl")
-    assert [(row["step"], row["kind"]) for row in rows] == [(0, "eval"), (1, "train"), (1, "eval"), (2, "train"), (2, "eval")]
+    assert [(row["step"], row["kind"]) for row in rows] == [
+        (0, "eval"),
+        (1, "train"),
+        (1, "eval"),
+        (2, "train"),
+        (2, "eval"),
+    ]
     for row in rows:
         if row["kind"] == "train":
             assert row["score_selected"] > row["score_sampled"] and row["selected"] == 7 and row["responses"] == 28
@@ -131,7 +158,9 @@ def test_a_finished_run_is_not_done_again(place: Path, whole: Path, capfd: pytes
 
 def same(output: Path, whole: Path) -> None:
     drop = (*runs.TIMINGS,)
-    strip = lambda path: [{k: v for k, v in row.items() if k not in drop} for row in read_metrics(path / "metrics.jsonl")]
+    strip = lambda path: [
+        {k: v for k, v in row.items() if k not in drop} for row in read_metrics(path / "metrics.jsonl")
+    ]
     assert strip(output) == strip(whole)
     for name in ("rounds/1/scored.jsonl", "rounds/2/selected.jsonl", "evaluation/2/scored.jsonl"):
         assert texts(output / name) == texts(whole / name), name
@@ -148,7 +177,9 @@ def same(output: Path, whole: Path) -> None:
         *(pytest.param(f"round.{name}:kill:1", marks=pytest.mark.slow) for name in ("selected", "trained")),
     ],
 )
-def test_killed_in_any_phase_it_ends_as_if_it_had_not_been(place: Path, whole: Path, tmp_path: Path, failpoint: str) -> None:
+def test_killed_in_any_phase_it_ends_as_if_it_had_not_been(
+    place: Path, whole: Path, tmp_path: Path, failpoint: str
+) -> None:
     output, log = tmp_path / "run", tmp_path / "log"
     assert runs.run(words(place, output), log, failpoint=failpoint) == -9, log.read_text()
     assert runs.run(words(place, output), log) == 0, log.read_text()
@@ -186,13 +217,25 @@ def test_the_pool_of_all_rounds_never_loses_its_best_response(place: Path, tmp_p
 
 def test_rso_learns_pairs_of_accepted_responses(place: Path, tmp_path: Path) -> None:
     output = tmp_path / "run"
-    more = ("rollout.n=6", "method.count=4", "method.beta=0.05", "method.objective={gamma: 0.1}", "rounds=1", "keep_models=true")
+    more = (
+        "rollout.n=6",
+        "method.count=4",
+        "method.beta=0.05",
+        "method.objective={gamma: 0.1}",
+        "rounds=1",
+        "keep_models=true",
+    )
     assert runs.train(words(place, output, "rso", *more)) == 0
     manifest = json.loads((output / "rounds/1/train/run.json").read_text())
     assert manifest["method"] == "rso_hinge_norm" and manifest["config"]["method"]["gamma"] == 0.1
-    scored = {formats.prompt_key(e): {r.text for r in e.responses} for e in formats.read(output / "rounds/1/scored.jsonl").examples}
+    scored = {
+        formats.prompt_key(e): {r.text for r in e.responses}
+        for e in formats.read(output / "rounds/1/scored.jsonl").examples
+    }
     pairs = formats.read(output / "rounds/1/selected.jsonl").examples
-    assert pairs and all(len(e.responses) == 2 and {r.text for r in e.responses} <= scored[formats.prompt_key(e)] for e in pairs)
+    assert pairs and all(
+        len(e.responses) == 2 and {r.text for r in e.responses} <= scored[formats.prompt_key(e)] for e in pairs
+    )
     assert all(e.responses[0].score > e.responses[1].score for e in pairs)
     assert (output / "rounds/1/train/final").is_dir() and (output / "final").is_dir()
 
@@ -200,7 +243,9 @@ def test_rso_learns_pairs_of_accepted_responses(place: Path, tmp_path: Path) -> 
 def test_prompts_of_a_round_are_the_next_ones_of_a_shuffled_order(place: Path, tmp_path: Path) -> None:
     output = tmp_path / "run"
     assert runs.train(words(place, output, "raft", "rollout.prompts=3", "eval_fraction=0", "rounds=3")) == 0
-    seen = [[formats.prompt_key(e) for e in formats.read(output / f"rounds/{n}/scored.jsonl").examples] for n in (1, 2, 3)]
+    seen = [
+        [formats.prompt_key(e) for e in formats.read(output / f"rounds/{n}/scored.jsonl").examples] for n in (1, 2, 3)
+    ]
     assert [len(one) for one in seen] == [3, 3, 3] and len({key for one in seen for key in one}) == 9
     assert not (output / "evaluation").exists()
 
@@ -248,7 +293,9 @@ def test_a_missing_gpu_is_found_before_anything_is_sampled(
         (("max_length=8",), "fills max_length"),
     ],
 )
-def test_mistakes_are_one_line(place: Path, tmp_path: Path, more: tuple[str, ...], says: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_mistakes_are_one_line(
+    place: Path, tmp_path: Path, more: tuple[str, ...], says: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     assert run(["train", *words(place, tmp_path / "run", "raft", *more)]) == 2
     error = capfd.readouterr().err.strip().splitlines()[-1]
     assert says in error, error
@@ -302,9 +349,14 @@ def test_records_of_one_prompt_are_one_record() -> None:
 def written_by(model: Path, samples: Path, seed: int) -> bool:
     """Whether this model, asked for the same with this seed, writes just these responses."""
     examples = formats.read(samples).examples
-    tokenizer, policy = load.load_tokenizer(load.locate(str(model))), LanguageModel(load.load_causal_lm(load.locate(str(model))))
+    tokenizer, policy = (
+        load.load_tokenizer(load.locate(str(model))),
+        LanguageModel(load.load_causal_lm(load.locate(str(model)))),
+    )
     prompts = [tokenizer.encode_prompt(e.prompt) for e in examples]
-    drawn = Engine(policy, tokenizer.turn_ends).generate(prompts, len(examples[0].responses), Sampling(max_new_tokens=10), seed)
+    drawn = Engine(policy, tokenizer.turn_ends).generate(
+        prompts, len(examples[0].responses), Sampling(max_new_tokens=10), seed
+    )
     texts = {(s.prompt, s.number): whole_letters(tokenizer.decode(s.ids)).strip() for s in drawn}
     return texts == {(i, k): r.text for i, e in enumerate(examples) for k, r in enumerate(e.responses)}
 
@@ -338,7 +390,13 @@ def test_rows_with_the_same_prompt_get_responses_of_their_own(tmp_path: Path) ->
     place = prompted.place(tmp_path / "place", 1)
     rows = [{"messages": [{"role": "user", "content": "Say it!"}], "answer": answer} for answer in "abc"]
     (place / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    settings = {"rounds": 1, "rollout.n": 2, "rollout.max_new_tokens": 8, "method.only_finished": "false", "max_length": 64}
+    settings = {
+        "rounds": 1,
+        "rollout.n": 2,
+        "rollout.max_new_tokens": 8,
+        "method.only_finished": "false",
+        "max_length": 64,
+    }
     assert runs.train(prompted.words(place, tmp_path / "run", "raft", settings, ())) == 0
     sampled = formats.read(tmp_path / "run" / "rounds" / "1" / "samples.jsonl").examples
     texts = [response.text for example in sampled for response in example.responses]
